@@ -1,12 +1,14 @@
 """The topology: members, replication factor, partitions, and the epoch that numbers it.
 
 Everything that depends on who is a member is worked out once, here, when a topology is made. A request runs under
-one topology from its beginning to its end.
+one topology from its beginning to its end, and replicas serve it for one epoch longer: so any two epochs that follow
+one another have quorums that meet, and no request notices the step from the one to the other.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from enum import StrEnum
 from functools import cached_property
 from hashlib import sha256
 from zlib import crc32
@@ -15,6 +17,7 @@ import msgspec
 
 from kvstore.cluster.levels import majority
 from kvstore.cluster.membership.placement import replica_set
+from kvstore.cluster.protocol.quorum import Joint, Votes
 from kvstore.storage.ballot import SLOTS_MAX
 from kvstore.storage.keyspace import partition_of, slices_of
 
@@ -29,8 +32,67 @@ class Member(msgspec.Struct, frozen=True):
     zone: str = ""
 
 
-class Topology(msgspec.Struct, frozen=True, dict=True):
-    """Who is in the cluster and who holds what. Immutable; a change makes a new one with the next epoch."""
+class Former(msgspec.Struct, frozen=True):
+    """A node that was a member. Its name may be given again, its slot never."""
+
+    name: str
+    slot: int
+    is_given_up: bool
+    """It was dead, and has handed on nothing."""
+
+
+Placement = tuple[tuple[int, ...], ...]
+"""The slots that hold each partition, in order of preference."""
+
+
+class Phase(StrEnum):
+    """The epochs of a change, one each."""
+
+    ADMITTING = "admitting"
+    """Those who join are members, and hold nothing yet."""
+    JOINT = "joint"
+    """Requests need both majorities. Those from before, which need the old one alone, are still served."""
+    STREAMING = "streaming"
+    """They are not any more: what a majority of the old replicas holds now is all that the new ones may lack."""
+    SWITCHED = "switched"
+    """The last step is taken: the new replicas alone count. The old ones still serve requests from before."""
+    DONE = "done"
+    RETURNING = "returning"
+    """In place of the last step: the old replicas alone count again, and those who were to join leave."""
+    ABORTED = "aborted"
+
+
+class Move(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A change of the members that was committed."""
+
+    number: int
+    """Its first epoch."""
+    steps: tuple[str, ...]
+    phase: Phase
+    electorate: tuple[int, ...] = ()
+    """See Topology.electorate."""
+    members: tuple[Member, ...] = ()
+    """As they will be."""
+    replicas: int = 0
+    placement: Placement = ()
+    """The other one: as it will be, and after the last step as it was."""
+    joining: tuple[int, ...] = ()
+    given_up: tuple[int, ...] = ()
+    """Those who leave and were dead when it was committed: nobody waits for them."""
+    is_forced: bool = False
+    """A lost majority is given up: there is no way back."""
+
+    @property
+    def may_abort(self) -> bool:
+        """Whether the last step is still to be taken, and there is something to go back to."""
+        return self.phase in (Phase.ADMITTING, Phase.JOINT, Phase.STREAMING) and not self.is_forced
+
+
+class Topology(msgspec.Struct, frozen=True, dict=True, omit_defaults=True):
+    """Who is in the cluster and who holds what. Immutable; a change makes a new one with the next epoch.
+
+    The first one has none of the fields with defaults, and is byte for byte what nodes of protocol 4 know.
+    """
 
     cluster_id: str
     epoch: int
@@ -38,11 +100,21 @@ class Topology(msgspec.Struct, frozen=True, dict=True):
     replicas: int
     """The replication factor that was asked for; `n` is what the members allow."""
     partitions: int
+    placement: Placement = ()
+    """Empty where it is that of rendezvous hashing, as it is at first."""
+    last_move: Move | None = None
+    former: tuple[Former, ...] = ()
+
+    @cached_property
+    def move(self) -> Move | None:
+        """The change that is under way."""
+        move = self.last_move
+        return None if move is None or move.phase in (Phase.DONE, Phase.ABORTED) else move
 
     @cached_property
     def n(self) -> int:
         """Replicas of each key."""
-        return min(self.replicas, len(self.members))
+        return max(map(len, self.placement), default=min(self.replicas, len(self.members)))
 
     @cached_property
     def majority(self) -> int:
@@ -60,11 +132,51 @@ class Topology(msgspec.Struct, frozen=True, dict=True):
         return {member.name: member for member in self.members}
 
     @cached_property
-    def replica_slots(self) -> tuple[tuple[int, ...], ...]:
-        """The slots that hold each partition, in order of preference."""
+    def electorate(self) -> tuple[int, ...]:
+        """Who decides the next epoch: the members, less those who may still be sent back or have nothing left."""
+        return tuple(self.by_slot) if self.move is None else self.move.electorate
+
+    @cached_property
+    def leaving(self) -> frozenset[int]:
+        """Who will be no member once the change has ended."""
+        staying = self.members if self.move is None else self.move.members
+        return frozenset(self.by_slot) - {member.slot for member in staying}
+
+    @cached_property
+    def homes(self) -> Placement:
+        """The replicas that have all of each partition."""
+        if self.placement:
+            return self.placement
         zones = {member.name: member.zone for member in self.members}
         sets = [replica_set(partition, zones, self.replicas) for partition in range(self.partitions)]
         return tuple(tuple(self.by_name[name].slot for name in names) for names in sets)
+
+    @cached_property
+    def sets(self) -> tuple[Placement, ...]:
+        """Of each partition the replica sets in which a vote has to be won: its homes, and while it moves the next."""
+        if self.move is None or self.move.phase not in (Phase.JOINT, Phase.STREAMING):
+            return tuple((slots,) for slots in self.homes)
+        pairs = zip(self.homes, self.move.placement, strict=True)
+        return tuple((old,) if set(old) == set(new) else (old, new) for old, new in pairs)
+
+    @cached_property
+    def moving(self) -> tuple[int, ...]:
+        """The partitions that the change gives another replica set."""
+        others = () if self.move is None else self.move.placement
+        return tuple(partition for partition, slots in enumerate(others) if set(slots) != set(self.homes[partition]))
+
+    @cached_property
+    def replica_slots(self) -> Placement:
+        """Who is asked about each partition, in order of preference: all of its sets."""
+        return tuple(tuple(dict.fromkeys(slot for slots in sets for slot in slots)) for sets in self.sets)
+
+    @cached_property
+    def votes(self) -> tuple[Votes, ...]:
+        """What the replicas of each partition are counted with."""
+        return tuple(
+            len if len(sets) == 1 and len(sets[0]) == self.n else Joint(self.n, tuple(map(frozenset, sets)))
+            for sets in self.sets
+        )
 
     @cached_property
     def _voters(self) -> tuple[tuple[int, ...], ...]:
@@ -82,6 +194,25 @@ class Topology(msgspec.Struct, frozen=True, dict=True):
     def replicas_of(self, key: bytes) -> tuple[int, ...]:
         """The slots that hold the key, in order of preference."""
         return self.replica_slots[partition_of(key, self.partitions)]
+
+    def votes_of(self, key: bytes) -> Votes:
+        """What the replicas of the key are counted with."""
+        return len if self.move is None else self.votes[partition_of(key, self.partitions)]
+
+    def serves(self, epoch: int) -> bool:
+        """Whether a request that runs under that epoch is served."""
+        return self.epoch - 1 <= epoch <= self.epoch
+
+    def keeps(self, slot: int, partition: int) -> bool:
+        """Whether that node may be asked about the partition by a request that is served."""
+        if slot in self.replica_slots[partition]:
+            return True
+        return self.is_ending and self.move is not None and slot in self.move.placement[partition]
+
+    @property
+    def is_ending(self) -> bool:
+        """Whether the change is decided, one way or the other, and only what was begun before has still to end."""
+        return self.move is not None and self.move.phase in (Phase.SWITCHED, Phase.RETURNING)
 
     def replicas_of_each(self, keys: Iterable[bytes]) -> list[tuple[int, ...]]:
         """replicas_of() for each of these keys."""

@@ -45,6 +45,7 @@ from kvstore.cluster.protocol.acceptor import newest
 from kvstore.cluster.protocol.changes import Change, Compute, Merge, Put, Settle, is_plain_put
 from kvstore.cluster.protocol.messages import Accept, Accepted, Held, Prepare, Promised, Read, Refused, Reply
 from kvstore.cluster.protocol.prepared import Prepared, PreparedBallots
+from kvstore.cluster.protocol.quorum import Votes
 from kvstore.cluster.protocol.steps import Answers, Ask, Pause
 from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record
@@ -92,12 +93,13 @@ class Proposer:
         prepared: PreparedBallots,
         now_ms: Callable[[], int] = _no_clock,
         clock_offset_max_ms: int = 0,
+        votes: Votes = len,
     ) -> None:
         """tick(above) gives a new ballot above that one; now_ms() this node's time, and without one nothing expires.
 
         clock_offset_max_ms: how far the clock of who asks for the change may be ahead of ours; it is not believed more.
         """
-        self.key, self.change, self.majority = key, change, majority
+        self.key, self.change, self.majority, self._votes = key, change, majority, votes
         self._tick, self._prepared = tick, prepared
         self._now_ms, self._clock_offset_max_ms = now_ms, clock_offset_max_ms
         self._above = change.record.origin if isinstance(change, Merge) else NONE
@@ -136,8 +138,8 @@ class Proposer:
                 ballot = self._tick(self._above)
                 answers = yield Ask(Prepare(self.key, ballot), self.majority)
                 promises = self._promises(answers)
-                self.promised = len(promises)
-                if len(promises) < self.majority:
+                self.promised = self._votes([slot for slot, _ in promises])
+                if self.promised < self.majority:
                     attempt += 1
                     yield Pause(attempt)
                     continue
@@ -188,11 +190,12 @@ class Proposer:
         """is_new: whether it bears the change, and not what was there."""
         answers = yield Ask(accept, self.majority)
         slots = tuple(slot for slot, answer in answers if type(answer) is Accepted)
-        self.accepted = len(slots)
-        if len(slots) < self.majority:
+        self.accepted = self._votes(slots)
+        if self.accepted < self.majority:
             self.note_failed_accept(answers)
             return None
-        if sum(type(answer) is Accepted and answer.promised_next for _, answer in answers) >= self.majority:
+        promising = [slot for slot, answer in answers if type(answer) is Accepted and answer.promised_next]
+        if self._votes(promising) >= self.majority:
             self._prepared.put(self.key, accept.next_ballot, accept.record)
         return Chosen(accept.record, slots) if is_new else Refuted(accept.record, slots)
 
@@ -261,7 +264,7 @@ class Proposer:
         answers = yield Ask(Read(self.key, value=False), self.majority)
         held = [(slot, answer.record) for slot, answer in answers if type(answer) is Held]
         agreed = tuple(slot for slot, record in held if self.is_same(record, base))
-        return agreed if len(agreed) >= self.majority else ()
+        return agreed if self._votes(agreed) >= self.majority else ()
 
     def _keep_unspent(self, ballot: int, base: Record | None) -> None:
         """A ballot that a majority has promised, and no accept has borne, serves the next change."""

@@ -3,11 +3,39 @@
 Gifford, "Weighted Voting for Replicated Data" (1979), with one vote per replica. A vote has three answers, not
 two: that it can't be won any more is known as soon as too few votes are left, long before any timeout. Of several
 candidates at most one has a majority, because two majorities of one replica set share a replica.
+
+While a partition moves it has two replica sets, and a vote has to be won in both (Ongaro and Ousterhout, "In Search of
+an Understandable Consensus Algorithm", 2014, section 6). So whoever counts replicas is given what to count them with:
+`len`, or a Joint.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable, Collection
+from dataclasses import dataclass
 from enum import Enum
+
+from kvstore.cluster.levels import majority
+
+Votes = Callable[[Collection[int]], int]
+"""For how many of a key's N replicas the nodes in these slots count."""
+
+
+@dataclass(frozen=True, slots=True)
+class Joint:
+    """The Votes of several replica sets at once: nodes count for as much as in the set in which they count least."""
+
+    n: int
+    sets: tuple[frozenset[int], ...]
+
+    def __call__(self, slots: Collection[int]) -> int:
+        return min(self._worth(len(one.intersection(slots)), len(one)) for one in self.sets)
+
+    def _worth(self, count: int, size: int) -> int:
+        """So many of a set of that size, as so many of N: a majority is a majority, and all are all."""
+        if count < majority(size):
+            return min(count, majority(self.n) - 1)
+        return max(self.n - (size - count), majority(self.n))
 
 
 class Verdict(Enum):
@@ -28,7 +56,7 @@ class Quorum:
         self.outstanding = asked
         self.granted = 0
 
-    def add(self, grants: bool) -> Verdict:
+    def add(self, grants: bool, slot: int = -1) -> Verdict:
         """Counts one more answer; a refusal and a silence count the same."""
         self.outstanding -= 1
         self.granted += grants
@@ -42,3 +70,30 @@ class Quorum:
         if self.granted + self.outstanding < self.needed:
             return Verdict.IMPOSSIBLE
         return Verdict.PENDING
+
+
+class JointQuorum(Quorum):
+    """The same where it matters who grants."""
+
+    __slots__ = ("_granting", "_possible", "_votes")
+
+    def __init__(self, needed: int, asked: Collection[int], votes: Votes) -> None:
+        super().__init__(needed, len(asked))
+        self._votes, self._possible, self._granting = votes, set(asked), set[int]()
+
+    def add(self, grants: bool, slot: int = -1) -> Verdict:
+        """Counts the answer of the node in that slot."""
+        (self._granting.add if grants else self._possible.discard)(slot)
+        return super().add(grants)
+
+    @property
+    def verdict(self) -> Verdict:
+        """How the vote stands now."""
+        if self._votes(self._granting) >= self.needed:
+            return Verdict.ACHIEVED
+        return Verdict.IMPOSSIBLE if self._votes(self._possible) < self.needed else Verdict.PENDING
+
+
+def quorum_of(needed: int, asked: Collection[int], votes: Votes) -> Quorum:
+    """The count of one vote among the nodes in these slots."""
+    return Quorum(needed, len(asked)) if votes is len else JointQuorum(needed, asked, votes)

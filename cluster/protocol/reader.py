@@ -14,13 +14,13 @@ Ballots are compared, never values: equal values can come from two writes.
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Generator
+from collections.abc import Generator, Mapping
 
 import msgspec
 
 from kvstore.cluster.protocol.acceptor import newest
 from kvstore.cluster.protocol.messages import Accept, Accepted, Held, Read
+from kvstore.cluster.protocol.quorum import Votes
 from kvstore.cluster.protocol.steps import Answers, Ask, Pause
 from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record
@@ -44,9 +44,9 @@ Steps = Generator[Ask | Pause, Answers, Agreed | NeedsSettling]
 class StrongRead:
     """One read of one key."""
 
-    def __init__(self, key: bytes, *, majority: int, needed: int, first: tuple[int, ...]) -> None:
+    def __init__(self, key: bytes, *, majority: int, needed: int, first: tuple[int, ...], votes: Votes = len) -> None:
         """first: whom to ask first, nearest in front; at least `needed` of the key's replicas."""
-        self.key, self.majority, self.needed, self.first = key, majority, needed, first
+        self.key, self.majority, self.needed, self.first, self._votes = key, majority, needed, first, votes
         self.held: dict[int, Record | None] = {}
         """What each replica that answered in the last round holds; a value may have been left out."""
 
@@ -62,7 +62,7 @@ class StrongRead:
         while True:
             answers = yield Ask(Read(self.key, value=True), self.needed, linger=True)
             held = self._hold(answers)
-            if len(held) >= self.needed:
+            if self._votes(held) >= self.needed:
                 agreed = self._agreement(held)
                 return agreed if agreed is not None else (yield from self.write_back(held))
             attempt += 1
@@ -77,7 +77,7 @@ class StrongRead:
         answers = yield Ask(Accept(self.key, record, NONE, yielding=record.weak), self.majority)
         taken: dict[int, Record | None] = {slot: record for slot, answer in answers if type(answer) is Accepted}
         self.held = held | taken
-        return Agreed(record, tuple(self.held)) if len(taken) >= self.majority else NeedsSettling()
+        return Agreed(record, tuple(self.held)) if self._votes(taken) >= self.majority else NeedsSettling()
 
     def _hold(self, answers: Answers) -> dict[int, Record | None]:
         """The records by slot; a digest's value is missing, which _agreement() makes up for."""
@@ -86,11 +86,10 @@ class StrongRead:
 
     def _agreement(self, held: dict[int, Record | None]) -> Agreed | None:
         """The ballot that a majority shares, if `needed` replicas have answered."""
-        if len(held) < self.needed:
+        if self._votes(held) < self.needed:
             return None
-        counts = Counter(map(_ballot, held.values()))
-        ballot, count = max(counts.items(), key=lambda item: item[1])
-        if count < self.majority:
+        ballot = shared_ballot({slot: _ballot(record) for slot, record in held.items()}, self.majority, self._votes)
+        if ballot is None:
             return None
         same = [record for record in held.values() if _ballot(record) == ballot]
         # The value, where one sent it; a tombstone has none, and then any of them will do.
@@ -108,9 +107,9 @@ class Newest(msgspec.Struct, frozen=True, gc=False):
 class WeakRead:
     """One weak or eventual read: the newest of what `needed` replicas hold, and no promise beyond that."""
 
-    def __init__(self, key: bytes, *, needed: int, first: tuple[int, ...]) -> None:
+    def __init__(self, key: bytes, *, needed: int, first: tuple[int, ...], votes: Votes = len) -> None:
         """first: whom to ask before anybody else."""
-        self.key, self.needed, self.first = key, needed, first
+        self.key, self.needed, self.first, self._votes = key, needed, first, votes
         self.held: dict[int, Record | None] = {}
 
     def run(self) -> Generator[Ask | Pause, Answers, Newest]:
@@ -119,12 +118,20 @@ class WeakRead:
         attempt = 0
         while True:
             self.held = held = {slot: answer.record for slot, answer in answers if type(answer) is Held}
-            if len(held) >= self.needed:
+            if self._votes(held) >= self.needed:
                 return Newest(newest(list(held.values())), tuple(held))
             if attempt:
                 yield Pause(attempt)
             attempt += 1
             answers = yield Ask(Read(self.key, value=True), self.needed)
+
+
+def shared_ballot(ballots: Mapping[int, int], majority: int, votes: Votes) -> int | None:
+    """Of these ballots, by slot, the one that a majority holds; None where there is none."""
+    for ballot in ballots.values():
+        if votes([slot for slot in ballots if ballots[slot] == ballot]) >= majority:
+            return ballot
+    return None
 
 
 def _ballot(record: Record | None) -> int:

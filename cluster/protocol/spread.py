@@ -10,6 +10,7 @@ from collections.abc import Generator
 
 from kvstore.cluster.protocol.changes import RENEW
 from kvstore.cluster.protocol.messages import Accept, Accepted, Answer, Refused
+from kvstore.cluster.protocol.quorum import Votes
 from kvstore.cluster.protocol.steps import Answers, Ask, Pause, Propose, Step
 from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record
@@ -18,8 +19,8 @@ from kvstore.storage.record import Record
 class Spread:
     """Brings one settled record to `needed` replicas. `slots` may be looked at from outside at any moment."""
 
-    def __init__(self, key: bytes, record: Record, *, needed: int, majority: int) -> None:
-        self.key, self.record, self.needed, self.majority = key, record, needed, majority
+    def __init__(self, key: bytes, record: Record, *, needed: int, majority: int, votes: Votes = len) -> None:
+        self.key, self.record, self.needed, self.majority, self._votes = key, record, needed, majority, votes
         self.slots: tuple[int, ...] = ()
         """The replicas known to hold the record or a later one."""
 
@@ -30,7 +31,7 @@ class Spread:
             accept = Accept(self.key, self.record, NONE, yielding=self.record.weak)
             answers = yield Ask(accept, self.needed, grants=self.is_there, hedge=True)
             self.slots = tuple(slot for slot, answer in answers if self.is_there(answer))
-            if len(self.slots) >= self.needed:
+            if self._votes(self.slots) >= self.needed:
                 return self.slots
             if attempt:  # not late, then, but kept away by a promise: a round of its own brings it past that
                 yield Propose(RENEW, self.majority)
