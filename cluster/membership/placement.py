@@ -11,12 +11,12 @@ anyway, so it starts from what is where and counts: what has to move goes from t
 from __future__ import annotations
 
 from bisect import bisect_left, insort
-from collections import Counter
+from collections import Counter, OrderedDict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from hashlib import blake2b
 from itertools import islice
 
-_CHOICES_MAX = 6
+_CHOICES_MAX = 4
 """Of so many equal choices the scores pick one: enough to mix the sets, and no dearer with a thousand nodes."""
 
 _WHOLE = 1 << 32
@@ -87,7 +87,7 @@ class _Spread:
         """Whether that node's zone may have more replicas of one set than of another."""
         return self._least[self.zones[name]] < self._most[self.zones[name]]
 
-    def beside(self, names: Sequence[str], candidates: Iterable[str]) -> Iterator[str]:
+    def beside(self, names: Collection[str], candidates: Iterable[str]) -> Iterator[str]:
         """Those of the candidates who may be the next in a set that has these names."""
         used: dict[str, int] = {}
         spare = self._spare
@@ -126,12 +126,11 @@ class _Layout:
         self.sets = [[name for name in dict.fromkeys(names) if name in spread.zones] for names in sets]
         self._spread = spread
         self._joining = joining
-        self._held: dict[str, dict[int, None]] = {name: {} for name in spread.zones}
-        # Shuffled: who always took the lowest partitions would share them all with the same few.
-        self._partitions = sorted(range(len(sets)), key=lambda partition: _score(partition, ""))
-        for partition in self._partitions:
-            for name in self.sets[partition]:
-                self._held[name][partition] = None
+        self._held: dict[str, OrderedDict[int, None]] = {name: OrderedDict() for name in spread.zones}
+        # Each in an order of its own: nodes that joined together would else share all their partitions.
+        replicas = [(partition, name) for partition, names in enumerate(self.sets) for name in names]
+        for partition, name in sorted(replicas, key=lambda replica: _score(*replica)):
+            self._held[name][partition] = None
         shares = spread.shares(len(sets))
         self._excess = {name: len(held) * _WHOLE - shares[name] for name, held in self._held.items()}
         self._emptiest_first = sorted(sorted(spread.zones), key=self._excess.__getitem__)
@@ -140,8 +139,8 @@ class _Layout:
         """Make whole the sets that are short, long, or crowded in a zone."""
         broken = {
             partition: names
-            for partition in self._partitions
-            if not len(names := self.sets[partition]) == len(self._spread.fitting(names)) == self._spread.n
+            for partition, names in enumerate(self.sets)
+            if not len(names) == len(self._spread.fitting(names)) == self._spread.n
         }
         # Twice: the first choices were made without knowing what the later sets would leave no choice about.
         for partition, names in 2 * list(broken.items()):
@@ -193,15 +192,17 @@ class _Layout:
         return None
 
     def _passable(self, giver: str, taker: str) -> Iterator[int]:
-        """The partitions in which the taker may have the giver's place."""
-        spread, taken = self._spread, self._held[taker]
-        others = (partition for partition in self._held[giver] if partition not in taken)
-        if spread.zones[giver] == spread.zones[taker]:
-            yield from others
-        elif spread.has_play(giver) and spread.has_play(taker):
-            for partition in others:
-                if taker in spread.beside([name for name in self.sets[partition] if name != giver], (taker,)):
-                    yield partition
+        """The partitions in which the taker may have the giver's place. Each search goes on where the last ended."""
+        spread, held = self._spread, self._held[giver]
+        is_within_zone = spread.zones[giver] == spread.zones[taker]
+        if not is_within_zone and not (spread.has_play(giver) and spread.has_play(taker)):
+            return
+        for _ in range(len(held)):
+            partition = next(iter(held))
+            held.move_to_end(partition)
+            names = self.sets[partition]
+            if taker not in names and (is_within_zone or taker in spread.beside(set(names) - {giver}, (taker,))):
+                yield partition
 
     def _put(self, partition: int, names: list[str]) -> None:
         order, excess = self._emptiest_first, self._excess
