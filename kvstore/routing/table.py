@@ -12,6 +12,7 @@ The router learns that in the background, and doubts it when something says othe
                stop, or answered under another topology or as another node than it was taken for
     dropped    at once, until the next look, is an endpoint that failed; for good is one that answers as several nodes,
                as a load balancer does
+    kept       until the next look is the table of an older epoch: a change takes five, and most move no primary
 
 What is sent is never changed by it, nor who is asked after the first: only who that is.
 """
@@ -42,6 +43,7 @@ class MemberTold(msgspec.Struct, frozen=True):
     zone: str
     state: str
     unfit: tuple[str, ...] = ()
+    slot: int = -1
 
     @property
     def is_fit(self) -> bool:
@@ -58,6 +60,17 @@ class Overview(msgspec.Struct, frozen=True):
     n: Annotated[int, msgspec.Meta(ge=1, le=SLOTS_MAX)]
     partitions: Annotated[int, msgspec.Meta(ge=1, le=PARTITIONS_MAX)]
     members: Annotated[tuple[MemberTold, ...], msgspec.Meta(min_length=1, max_length=SLOTS_MAX)]
+    placement: tuple[tuple[int, ...], ...] = ()
+    """The slots that hold each partition; empty where it is that of rendezvous hashing."""
+
+    def __post_init__(self) -> None:
+        if len(self.placement) not in (0, self.partitions):
+            raise ValueError("the placement is not that of these partitions")
+
+    @property
+    def is_of_member(self) -> bool:
+        """Whether who tells it is a member: one that neither waits for its first topology nor has left."""
+        return self.epoch > 0 and any(member.name == self.node for member in self.members)
 
 
 decode_overview = msgspec.json.Decoder(Overview).decode
@@ -75,6 +88,7 @@ class RoutingTable:
         """
         self._overview, self._endpoints, self._fit, self._turn = overview, endpoints, frozenset(fit), turn
         self._zones = {member.name: member.zone for member in overview.members}
+        self._names = {member.slot: member.name for member in overview.members}
         self._chosen: dict[tuple[int, bool], str | None] = {}
         self.signatures = {
             endpoint: f'coordinator="{name}", epoch={overview.epoch},' for name, endpoint in endpoints.items()
@@ -85,9 +99,10 @@ class RoutingTable:
     def of(told: Mapping[str, Overview], turn: int) -> RoutingTable | None:
         """The table that follows from what was told, by endpoint; None where there is nothing to choose.
 
-        Of several topologies the newest counts, of several clusters that of the first endpoint. A member is fit when
+        Of several topologies the newest counts, of several clusters that of the first member. A member is fit when
         more than half of those who speak of it say so: one that is cut off calls itself fit, and all the others not.
         """
+        told = {endpoint: one for endpoint, one in told.items() if one.is_of_member}
         first = next(iter(told.values()), None)
         if first is None:
             return None
@@ -97,7 +112,7 @@ class RoutingTable:
         endpoints: dict[str, str] = {}
         for endpoint, one in voices.items():
             endpoints.setdefault(one.node, endpoint)
-        if epoch < 1 or len(endpoints) < 2:
+        if len(endpoints) < 2:
             return None
         called_fit = Counter(member.name for one in voices.values() for member in one.members if member.is_fit)
         fit = {name for name, count in called_fit.items() if 2 * count > len(voices)}
@@ -124,8 +139,11 @@ class RoutingTable:
 
     def _choose(self, partition: int, to_primary: bool) -> str | None:
         """By the cluster's own rule of placement. The primary is the first that is fit, for the cluster as for us."""
-        names = replica_set(partition, self._zones, self._overview.n)
-        if not to_primary:
+        if placement := self._overview.placement:
+            names = tuple(self._names[slot] for slot in placement[partition] if slot in self._names)
+        else:
+            names = replica_set(partition, self._zones, self._overview.n)
+        if names and not to_primary:
             cut = self._turn % len(names)
             names = names[cut:] + names[:cut]
         return next((self._endpoints[name] for name in names if name in self._fit and name in self._endpoints), None)
@@ -136,7 +154,7 @@ LEARN_AFTER = 10
 LOOK_EVERY_S = 30.0
 """While all is well: a node that has become unfit, or fit again, is a hop more until then."""
 LOOK_AGAIN_S = 1.0
-"""After a doubt, and twice as long each time while an endpoint is missing, up to LOOK_EVERY_S."""
+"""After a doubt, and twice as long each time while an endpoint is missing, behind or no member, up to LOOK_EVERY_S."""
 LOOK_TIMEOUT_S = 1.0
 """A node that does not say who it is within this time is not asked first."""
 SPREAD = 0.25
@@ -174,7 +192,7 @@ class Router:
     def first(self, route: Destination) -> str | None:
         """Whom to ask first; None where that makes no difference, or nothing is known."""
         table = self._table
-        if table is not None and table.all_are_replicas and not route.to_primary:
+        if table is not None and table.all_are_replicas and not route.to_primary and not self._is_doubted:
             return None
         now_s = asyncio.get_running_loop().time()
         self._asked_for += 1
@@ -195,7 +213,11 @@ class Router:
         receipt = headers.get("KV-Receipt")
         if signature is None or receipt is None or signature in receipt + ",":
             return
-        if signature.partition(" ")[0] not in receipt:
+        node, epoch = signature.rsplit(" ", 1)
+        if node in receipt:
+            self._doubt()
+            return
+        if epoch in receipt + ",":  # under another epoch, it may have replaced the one that was there
             self._several.add(endpoint)
         self.failed(endpoint)
 
@@ -203,8 +225,11 @@ class Router:
         """Nothing came of a request there, or it is not who it was taken for: others are asked first until a look."""
         if self._table is not None and endpoint in self._table.signatures:
             self._table = self._table.without(endpoint)
-            self._pause_s = LOOK_AGAIN_S
-            self._is_doubted = True
+            self._doubt()
+
+    def _doubt(self) -> None:
+        if not self._is_doubted:
+            self._pause_s, self._is_doubted = LOOK_AGAIN_S, True
             self._next_look_s = min(self._next_look_s, self._in(LOOK_AGAIN_S))
 
     # -- looking ---------------------------------------------------------------------------------------------------
@@ -233,7 +258,7 @@ class Router:
         self._table = RoutingTable.of(told, self._turn)
         if self._is_doubted:
             self._pause_s = LOOK_AGAIN_S
-        elif len(told) == len(self._endpoints):
+        elif self._table is not None and len(self._table.signatures) == len(self._endpoints):
             self._pause_s = LOOK_EVERY_S
         self._next_look_s = self._in(self._pause_s)
         self._pause_s = min(2 * self._pause_s, LOOK_EVERY_S)

@@ -43,6 +43,13 @@ class Cluster:
         found = self.router.first(Destination(key, to_primary))
         return found and found.removeprefix("http://")
 
+    async def first_soon(self, key: bytes, to_primary: bool = True) -> str | None:
+        """Whom it names after the look that a doubt brings about."""
+        await asyncio.sleep(LATEST_S)
+        self.first(key, to_primary)
+        await asyncio.sleep(0.001)
+        return self.first(key, to_primary)
+
     async def learnt(self) -> Cluster:
         """Once enough was asked."""
         for _ in range(LEARN_AFTER):
@@ -161,17 +168,43 @@ async def test_an_answer_as_expected_changes_nothing() -> None:
     assert len(cluster.asked) == 3
 
 
-async def test_an_answer_under_another_topology_makes_it_look_again() -> None:
+async def test_through_epochs_in_quick_succession_it_keeps_routing_and_looks_once() -> None:
     cluster = await Cluster().learnt()
-    cluster.topology = msgspec.structs.replace(cluster.topology, epoch=10)
-    for name in NAMES:
-        cluster.router.answered(f"http://{name}", receipt(name, epoch=10))
-    assert cluster.first(b"k") is None
-    await asyncio.sleep(LATEST_S)
-    cluster.first(b"k")
-    await asyncio.sleep(0.001)
+    key = cluster.keys_of("n1")[0]
+    for epoch in range(2, 7):
+        cluster.router.answered("http://n1", receipt("n1", epoch))
+        assert cluster.first(key) == "n1"
+    cluster.topology = msgspec.structs.replace(THREE, epoch=6, placement=((2, 1, 0),) * 64)
 
-    assert cluster.first(cluster.keys_of("n2")[0]) == "n2"
+    assert await cluster.first_soon(key) == "n3"
+    assert len(cluster.asked) == 6
+
+
+async def test_who_only_reads_learns_that_not_all_are_replicas_any_more() -> None:
+    cluster = await Cluster().learnt()
+    cluster.topology = msgspec.structs.replace(THREE, epoch=6, placement=((1,),) * 64)
+    cluster.router.answered("http://n1", receipt("n1", 6))
+
+    assert await cluster.first_soon(b"k", to_primary=False) == "n2"
+
+
+async def test_a_node_that_was_behind_is_soon_looked_at_again() -> None:
+    cluster = Cluster()
+    cluster.topology = msgspec.structs.replace(THREE, epoch=2)
+    cluster.pages["n1"] = msgspec.json.encode(overview(THREE, "n1", frozenset({0, 1, 2})))
+    await cluster.learnt()
+    cluster.pages.clear()
+
+    assert await cluster.first_soon(cluster.keys_of("n1")[0]) == "n1"
+
+
+async def test_a_node_that_replaced_another_at_its_address_is_not_taken_for_a_load_balancer() -> None:
+    cluster = await Cluster().learnt()
+    cluster.topology = msgspec.structs.replace(FOUR, epoch=6, members=FOUR.members[1:], placement=((3, 1, 2),) * 64)
+    cluster.pages["n1"] = msgspec.json.encode(overview(cluster.topology, "n4", frozenset({1, 2, 3})))
+    cluster.router.answered("http://n1", receipt("n4", 6))
+
+    assert await cluster.first_soon(b"k") == "n1"
 
 
 async def test_an_endpoint_behind_which_several_nodes_stand_is_none_of_them() -> None:

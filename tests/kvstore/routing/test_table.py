@@ -29,6 +29,10 @@ def clusters(draw: st.DrawFn) -> tuple[Topology, frozenset[int]]:
     zones = {name: draw(st.sampled_from(["", "a", "b"])) for name in names}
     addresses = {name: (name, 1) for name in names}
     topology = form("c", addresses, zones, draw(st.integers(1, 7)), draw(st.sampled_from([1, 7, 64, 4_096])))
+    if draw(st.booleans()):
+        sets = draw(st.lists(st.permutations(range(len(names))), min_size=1, max_size=4))
+        placement = tuple(tuple(slots[: topology.n]) for slots in sets)
+        topology = msgspec.structs.replace(topology, partitions=len(sets), placement=placement)
     return topology, draw(st.frozensets(st.sampled_from(range(len(names)))))
 
 
@@ -40,9 +44,11 @@ def overview(topology: Topology, node: str, fit: frozenset[int], **changes: obje
         "epoch": topology.epoch,
         "n": topology.n,
         "partitions": topology.partitions,
+        "placement": topology.placement,
         "members": [
             {
                 "name": member.name,
+                "slot": member.slot,
                 "zone": member.zone,
                 "state": "self" if member.name == node else "alive" if member.slot in fit else "down",
                 "unfit": ["its disk is full"] if member.name == node and member.slot not in fit else [],
@@ -165,6 +171,19 @@ def test_of_two_clusters_that_of_the_first_endpoint_counts() -> None:
     assert set(table.signatures) == {"http://a", "http://c"}
 
 
+def test_who_waits_to_be_admitted_or_has_left_has_no_say_and_is_not_named() -> None:
+    told = {
+        "http://waits": overview(form("c", {"n4": ("n4", 1)}, {}, 3, 64), "n4", ALL, epoch=0),
+        "http://left": overview(THREE, "n5", frozenset()),
+        "http://a": overview(THREE, "n1", ALL),
+        "http://b": overview(THREE, "n2", ALL),
+    }
+    table = RoutingTable.of(told, 0)
+    assert table is not None
+
+    assert set(table.signatures) == {"http://a", "http://b"}
+
+
 def test_two_names_for_one_node_are_one_node() -> None:
     told = {"http://localhost": overview(THREE, "n1", ALL), "http://127.0.0.1": overview(THREE, "n1", ALL)}
 
@@ -202,6 +221,7 @@ def test_a_member_that_was_not_given_is_never_named() -> None:
         msgspec.json.encode(msgspec.structs.replace(overview(THREE, "n1", ALL), partitions=1 << 40)),
         msgspec.json.encode(msgspec.structs.replace(overview(THREE, "n1", ALL), members=())),
         msgspec.json.encode(msgspec.structs.replace(overview(THREE, "n1", ALL), n=0)),
+        msgspec.json.encode(msgspec.to_builtins(overview(THREE, "n1", ALL)) | {"placement": [[0, 1, 2]]}),
     ],
 )
 def test_what_no_node_would_say_is_refused(page: bytes) -> None:
