@@ -1,0 +1,63 @@
+"""Writes the table of docs/scale.md and its plot anew. Needs matplotlib."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+from matplotlib import pyplot
+
+from kvstore.settings import PARTITIONS_MAX
+from loadtests.scale.figures import Figures, figures_of
+
+PAGE = Path(__file__).parents[2] / "docs" / "scale.md"
+SIZES = (3, 5, 12, 20, 30, 50, 100, 300, 1_000)
+PARTITIONS_DEFAULT = 64
+
+
+def row_of(one: Figures, by_default: Figures) -> str:
+    """A line of the table."""
+    ratios = (one.founded, one.balanced, one.grown, by_default.founded, by_default.balanced, by_default.grown)
+    cells = (
+        f"{one.nodes:,}",
+        *("; ".join(f"{ratio:.2f}" for ratio in some) for some in (ratios[:3], ratios[3:], (one.join, one.leave))),
+        f"{one.plan_bytes:,}; {one.topology_bytes:,}",
+        f"{one.frames_per_s:,.0f}; {one.bytes_per_s:,.0f}",
+        f"{one.connections:,}",
+    )
+    return f"| {' | '.join(cells)} |\n"
+
+
+def plot(most: list[Figures], default: list[Figures]) -> None:
+    """Evenness and heartbeats, side by side."""
+    pyplot.rcParams.update({"svg.fonttype": "none", "svg.hashsalt": "scale"})
+    figure, (even, beats) = pyplot.subplots(1, 2, figsize=(10, 4), layout="constrained")
+    for rows, partitions, colour in ((default, PARTITIONS_DEFAULT, "C1"), (most, PARTITIONS_MAX, "C0")):
+        even.plot(SIZES, [one.founded for one in rows], f"{colour}--", label=f"{partitions:,} partitions, founded")
+        even.plot(SIZES, [one.balanced for one in rows], f"{colour}.-", label=f"{partitions:,} partitions, balanced")
+    even.axhline(1.1, color="grey", linestyle=":", label="10 % above the mean")
+    even.set(title="Fullest node over the mean", ylim=(0.95, 2.5))
+    beats.plot(SIZES, [one.bytes_per_s for one in most], "C2.-", label="bytes")
+    beats.plot(SIZES, [one.frames_per_s for one in most], "C4.-", label="messages")
+    beats.set(title="Heartbeats that one node sends a second", yscale="log")
+    beats.yaxis.set_major_formatter("{x:,.0f}")
+    for axes in (even, beats):
+        axes.set(xscale="log", xlabel="nodes", xticks=(3, 10, 30, 100, 300, 1_000))
+        axes.xaxis.set_major_formatter("{x:,.0f}")
+        axes.minorticks_off()
+        axes.grid(alpha=0.25)
+        axes.legend(loc="upper left", fontsize="small")
+    figure.savefig(PAGE.with_suffix(".svg"), metadata={"Date": None, "Creator": None})
+
+
+def main() -> None:
+    """The rows that begin with a number are replaced; the words around them stay."""
+    most, default = (list(figures_of(SIZES, partitions)) for partitions in (PARTITIONS_MAX, PARTITIONS_DEFAULT))
+    rows = "".join(map(row_of, most, default))
+    PAGE.write_text(re.sub(r"(?m)(^\| \d.*\n)+", rows, PAGE.read_text("utf-8"), count=1), "utf-8")
+    plot(most, default)
+    print(f"wrote {PAGE} and its plot")
+
+
+if __name__ == "__main__":
+    main()
