@@ -239,6 +239,7 @@ KIND_OF_CODE: dict[str, type[KvstoreError]] = {
     **{kind.code: kind for kind in _with_those_below(KvstoreError)},
     **dict.fromkeys(("bad-parameter", "bad-key", "bad-json", "quorum-too-small", "quorum-too-large"), BadRequest),
     "unauthenticated": NotAllowed,
+    "change-refused": ConditionFailed,
     "slow-body": Unavailable,
 }
 """Which error a code of the HTTP API is."""

@@ -9,6 +9,8 @@ KEYS, LOCKS, VOTES, ELECTIONS = "/v1/kv/", "/v1/locks/", "/v1/votes/", "/v1/elec
 """What stands before a key or a name."""
 LISTING, HELD_LOCKS, BATCH, CLUSTER = "/v1/kv", "/v1/locks", "/v1/batch", "/v1/cluster"
 PLACEMENT = "/v1/cluster/partitions"
+PLAN, COMMIT, PROGRESS = "/v1/cluster/plan", "/v1/cluster/commit", "/v1/cluster/progress"
+ABORT, RECOVER = "/v1/cluster/abort", "/v1/cluster/recover"
 LIVE = "/livez"
 
 

@@ -50,7 +50,7 @@ from kvstore.http.answers import (
 from kvstore.http.bodies import decode_json, refuse_ambiguity
 from kvstore.http.conditions import IF_ABSENT, parse_fence, parse_if_match
 from kvstore.http.dispatch import Service, Visit
-from kvstore.http.kv import expiry_members
+from kvstore.http.kv import choose_anew, expiry_members
 from kvstore.http.parameters import Choice, parse_ttl
 from kvstore.limits import BATCH_BYTES_MAX, DEFAULT_CONTENT_TYPE
 from kvstore.logs import escape_key
@@ -414,8 +414,9 @@ class BatchRun:
 
 async def post_batch(visit: Visit) -> Answer:
     """POST."""
-    service, choice = visit.service, visit.choice
     operations = parse_batch(await visit.read(BATCH_BYTES_MAX))
+    choose_anew(visit)
+    service, choice = visit.service, visit.choice
     results = await BatchRun(service, choice, visit.request_id).results(operations)
     told = receipt_of_batch(service.view, choice.level)
     if any("hinted" in result for result in results):

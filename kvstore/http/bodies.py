@@ -219,6 +219,13 @@ def refuse_ambiguity(body: bytes) -> None:
         raise _bad("it is nested too deeply") from None
 
 
+def decode_strictly(body: bytes, kind: type[T]) -> T:
+    """Both of these, for a small body."""
+    said = decode_json(body, kind)
+    refuse_ambiguity(body)
+    return said
+
+
 def _why_malformed(body: bytes, words: str) -> str:
     """What is wrong; msgspec calls half a surrogate pair at a text's end truncated data, and UTF-8 by its codec."""
     try:
@@ -292,14 +299,14 @@ class _ProposalBody(Struct, forbid_unknown_fields=True):
 
 def parse_acquire(body: bytes) -> Asked:
     """Of `{"owner", "ttl", "wait", "permits"}`. Raises BadRequest."""
-    said = _decode(body, _AcquireBody)
+    said = decode_strictly(body, _AcquireBody)
     owner = checks.owner("owner", said.owner)
     return Asked(owner, checks.lease_ms(duration_ms("ttl", said.ttl)), _wait_s(said.wait), checks.permits(said.permits))
 
 
 def parse_campaign(body: bytes) -> Asked:
     """Of `{"candidate", "ttl", "wait"}`. Raises BadRequest."""
-    said = _decode(body, _CampaignBody)
+    said = decode_strictly(body, _CampaignBody)
     return Asked(
         checks.owner("candidate", said.candidate), checks.lease_ms(duration_ms("ttl", said.ttl)), _wait_s(said.wait), 1
     )
@@ -307,12 +314,12 @@ def parse_campaign(body: bytes) -> Asked:
 
 def parse_token(body: bytes) -> str:
     """Of `{"token"}`. Raises BadRequest."""
-    return checks.token(_decode(body, _TokenBody).token)
+    return checks.token(decode_strictly(body, _TokenBody).token)
 
 
 def parse_proposal(body: bytes) -> Proposal:
     """Of `{"candidate", "value"}`; the value stays as its writer wrote it. Raises BadRequest."""
-    said = _decode(body, _ProposalBody)
+    said = decode_strictly(body, _ProposalBody)
     decode_json(said.value, object)  # Raw was only skipped over: what no reader could read must not win
     return checks.proposal(checks.owner("candidate", said.candidate), bytes(said.value))
 
@@ -324,12 +331,6 @@ def token_header(headers: Headers) -> str:
         why = "it stands there more than once" if tokens else "it is missing; it proves the holder"
         raise checks.bad(KV_LOCK_TOKEN, why)
     return checks.token(tokens[0], KV_LOCK_TOKEN)
-
-
-def _decode(body: bytes, kind: type[T]) -> T:
-    said = decode_json(body, kind)
-    refuse_ambiguity(body)
-    return said
 
 
 def _wait_s(said: object) -> float:

@@ -82,6 +82,12 @@ class _Asked(NamedTuple):
     turn: int | None
 
 
+def choose_anew(visit: Visit) -> None:
+    """While a body was on its way N may have changed, and with it what a majority is. Raises BadRequest."""
+    assert visit.route is not None
+    visit.choice = visit.route.parameters.parse(visit.query, visit.service.view.topology.n)
+
+
 class KeyValue:
     """One key at a time. The answer is told to the visit, maybe before a method returns.
 
@@ -112,7 +118,9 @@ class KeyValue:
         """PUT. What can be refused by its head is refused before its body is read."""
         asked = self._asked(visit)
         self._refuse_hot(visit, asked)
-        self._write(visit, asked, await visit.read(self._value_bytes_max))
+        value = await visit.read(self._value_bytes_max)
+        choose_anew(visit)
+        self._write(visit, asked, value)
 
     def begin_put(self, visit: Visit, body: bytes) -> None:
         """The same without a task, of a body that is here."""
@@ -126,6 +134,7 @@ class KeyValue:
         asked = _asked(visit.head.headers, visit.choice.level, has_value=False)
         self._refuse_hot(visit, asked)
         await visit.read(0)
+        choose_anew(visit)
         self._write(visit, asked, None)
 
     def _asked(self, visit: Visit) -> _Asked:

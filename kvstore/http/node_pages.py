@@ -44,7 +44,8 @@ async def overview(visit: Visit) -> Answer:
             "n": view.topology.n,
             "partitions": view.topology.partitions,
             "members": list(view.members),
-            "moving": [],  # members are fixed, and so is who holds what
+            "placement": view.topology.placement,
+            "moving": view.topology.moving,
             "convergence": view.convergence,
         }
     )
@@ -53,9 +54,9 @@ async def overview(visit: Visit) -> Answer:
 async def placement(visit: Visit) -> Answer:
     """GET /v1/cluster/partitions: the replica set of a key, and with versions=true what each replica holds."""
     view, choice = visit.service.view, visit.choice
-    topology = view.topology
-    partition = partition_of(choice.key, topology.partitions)
     held = await visit.service.backend.versions(choice.key, choice.timeout_s) if choice.versions else None
+    topology = view.topology  # as it is after the wait, like the members
+    partition = partition_of(choice.key, topology.partitions)
     return json_answer(
         {
             "key": choice.key.decode(),
@@ -87,9 +88,11 @@ async def repair(visit: Visit) -> Answer:
     if isinstance(report, str):
         detail = f"The partition's replicas were not compared: {report}. Nothing is lost by that; try again later."
         raise Problem("quorum-unavailable", detail, outcome="none")
-    told = {"partition": choice.partition, "node": topology.by_slot[report.slot].name} | asdict(report)
+    members = (*topology.members, *visit.service.view.topology.members)  # they may have changed meanwhile
+    names = {member.slot: member.name for member in members}
+    told = {"partition": choice.partition, "node": names[report.slot]} | asdict(report)
     del told["slot"]
-    return json_answer(told | {"unreachable": topology.names(report.unreachable)})
+    return json_answer(told | {"unreachable": sorted(names.get(slot, f"slot {slot}") for slot in report.unreachable)})
 
 
 def _report(good: str, reasons: Sequence[str]) -> Answer:

@@ -43,7 +43,7 @@ class Reference:
         self.served: Mapping[str, Collection[str]] = {}
         """The methods of each path, with {key} or {name} for what follows; the table's."""
         self._document: Node = {}
-        self._n = 0
+        self._shape = (0, 0)
 
     async def openapi(self, visit: Visit) -> Answer:
         """GET /openapi.json."""
@@ -66,9 +66,9 @@ class Reference:
 
     def _described(self) -> Node:
         topology = self._service.view.topology
-        if topology.n != self._n:
-            self._document = describe(self.served, self._service.value_bytes_max, topology.n, topology.partitions)
-            self._n = topology.n
+        if (shape := (topology.n, topology.partitions)) != self._shape:
+            self._document = describe(self.served, self._service.value_bytes_max, *shape)
+            self._shape = shape
         return self._document
 
     def _summary(self) -> Node:

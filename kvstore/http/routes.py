@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from kvstore.http import locks, node_pages
+from functools import partial
+
+from kvstore.http import changes, locks, node_pages
 from kvstore.http.answers import Answer
 from kvstore.http.batch import post_batch
 from kvstore.http.bodies import Headers, refuse_encoding, require_acceptable, require_json
@@ -13,10 +15,24 @@ from kvstore.http.locks import Serve, counted
 from kvstore.http.overload import VITAL
 from kvstore.http.parameters import Parameters, decode_key, decode_name
 from kvstore.http.reference import Reference
-from kvstore.paths import BATCH, CLUSTER, ELECTIONS, HELD_LOCKS, KEYS, LISTING, LOCKS, VOTES
+from kvstore.paths import (
+    ABORT,
+    BATCH,
+    CLUSTER,
+    COMMIT,
+    ELECTIONS,
+    HELD_LOCKS,
+    KEYS,
+    LISTING,
+    LOCKS,
+    PLAN,
+    PROGRESS,
+    RECOVER,
+    VOTES,
+)
 
 NODE = "node"
-"""The kind of pages about the node and its cluster: few, and quick."""
+"""The kind of pages about the node and its cluster: there are few of them."""
 
 
 def routes(service: Service) -> Routes:
@@ -28,6 +44,9 @@ def routes(service: Service) -> Routes:
         operation: str, serve: Serve, parameters: Parameters, check: Check = answerable, kind: str = "lock"
     ) -> Route:
         return Route(counted(metrics, operation, serve), kind, parameters, decode_name, check)
+
+    def of_members(serve: Serve) -> Route:
+        return Route(serve, NODE, nothing, check=unencoded)
 
     table = Routes(
         named={
@@ -64,6 +83,15 @@ def routes(service: Service) -> Routes:
             f"{CLUSTER}/partitions": readable(
                 Route(node_pages.placement, NODE, known["placement"], check=accepts_json)
             ),
+            **{
+                f"{CLUSTER}/{name}": {"POST": of_members(partial(changes.stage, kind))}
+                for name, kind in changes.STEPS.items()
+            },
+            PLAN: readable(of_members(changes.plan)),
+            COMMIT: {"POST": of_members(changes.commit)},
+            PROGRESS: readable(of_members(changes.progress)),
+            ABORT: {"POST": of_members(changes.abort)},
+            RECOVER: {"POST": of_members(changes.recover)},
             "/livez": readable(Route(node_pages.live, VITAL, nothing)),
             "/readyz": readable(Route(node_pages.ready, VITAL, nothing)),
             "/metrics": readable(Route(node_pages.measure, VITAL, nothing)),
@@ -99,6 +127,12 @@ def sendable(headers: Headers) -> None:
     """Of that, where JSON is sent, too."""
     answerable(headers)
     require_json(headers)
+    refuse_encoding(headers)
+
+
+def unencoded(headers: Headers) -> None:
+    """Of that, where JSON may be sent, or nothing."""
+    answerable(headers)
     refuse_encoding(headers)
 
 

@@ -82,6 +82,7 @@ class ClusterHarness:
     ) -> None:
         self.folder = folder
         self.names = [f"n{number}" for number in range(1, nodes + 1)]
+        self._joins: dict[str, str] = {}
         self.flags = list(flags)
         self.node_flags = dict(node_flags or {})
         self.environment = dict(environment or {})
@@ -163,6 +164,22 @@ class ClusterHarness:
         with open(os.devnull, "rb") as nothing, self._log(name).open("ab") as log:
             self._processes[name] = Forked(["serve", *self._arguments(name)], environment, nothing, log, log)
 
+    def add(self, via: str = "n1", *flags: str) -> str:
+        """Starts one more node, which asks that member to be admitted, and waits until it answers. Returns its name."""
+        name = f"n{len(self.names) + 1}"
+        self.names.append(name)
+        self._joins[name], self.node_flags[name] = self.peer_address(via), flags
+        self.spawn(name)
+        wait_until(lambda: "does not answer yet" not in str(self.unready_because(name)), f"{name} to answer")
+        return name
+
+    def unready_because(self, name: str) -> str | None:
+        """None where it is ready. Fails when it has ended."""
+        code = self._processes[name].poll()
+        assert code is None, f"{name} ended with {code} instead of becoming ready\n{self.logs()}"
+        host, _, port = self.http_address(name).partition(":")
+        return unready_because(host, int(port))
+
     def wait_ready(self, *names: str) -> None:
         """Waits until these nodes, or all, are ready. Fails at once when one of them has ended."""
         for name in names or self.names:
@@ -213,11 +230,12 @@ class ClusterHarness:
         return self.folder / f"{name}.log"
 
     def _arguments(self, name: str) -> list[str]:
-        members = ",".join(self._member(member) for member in self.names)
+        members = ",".join(self._member(member) for member in self.others(*self._joins))
+        first = ("--members", members, "--replicas", str(self._replicas))
         return [
             *("--name", name, "--data", str(self.data(name))),
             *("--http", self.http_address(name), "--peer", self.peer_address(name)),
-            *("--members", members, "--replicas", str(self._replicas)),
+            *(("--join", self._joins[name]) if name in self._joins else first),
             *self.flags,
             *self.node_flags.get(name, ()),
         ]
@@ -227,7 +245,4 @@ class ClusterHarness:
         return f"{name}={self.peer_address(name)}" + (f"@{zone}" if zone else "")
 
     def _is_ready(self, name: str) -> bool:
-        code = self._processes[name].poll()
-        assert code is None, f"{name} ended with {code} instead of becoming ready\n{self.logs()}"
-        host, _, port = self.http_address(name).partition(":")
-        return unready_because(host, int(port)) is None
+        return self.unready_because(name) is None

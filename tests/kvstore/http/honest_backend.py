@@ -14,6 +14,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from kvstore.cluster.membership.topology import Member, Topology
+from kvstore.cluster.moving.outcomes import Plan
 from kvstore.cluster.protocol.changes import Put, Settle
 from kvstore.cluster.protocol.repair_messages import PartitionRepaired
 from kvstore.cluster.requests import (
@@ -39,10 +40,31 @@ WRITTEN_MS = 1_760_000_000_000
 NOW_MS = WRITTEN_MS + 12_345
 
 
+class NotingAdmin:
+    """Changes no members: notes what it is asked, and answers with `outcome`, or raises it."""
+
+    def __init__(self) -> None:
+        self.seen: list[tuple[Any, ...]] = []
+        self.outcome: Any = Plan("p", 4, (), 3, 3)
+
+    def candidates(self) -> list[Member]:
+        return [Member("n4", -1, "::1", 7104, "d")]
+
+    def __getattr__(self, name: str) -> Any:
+        return partial(self._answer, name)
+
+    async def _answer(self, *asked: Any) -> Any:
+        self.seen.append(asked)
+        if isinstance(self.outcome, Exception):
+            raise self.outcome
+        return self.outcome
+
+
 class HonestBackend:
     """Three replicas that are always of one mind."""
 
     def __init__(self) -> None:
+        self.admin = NotingAdmin()
         self.records: dict[bytes, Record] = {}
         self.granted: dict[str, int] = {}
         """The highest fence of each lock."""
