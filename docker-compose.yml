@@ -1,5 +1,6 @@
 # Three nodes: `docker compose up --build`, then http://127.0.0.1:7001, :7002 and :7003. See docs/operations.md#containers.
 #
+#     --profile grow             n4 and n5, :7004 and :7005, which wait to be admitted: docs/change-a-cluster.md
 #     --profile loadtest         Locust: a master, whose page is http://127.0.0.1:8089, and two workers
 #     --profile observability    Prometheus, http://127.0.0.1:9090, and Grafana, http://127.0.0.1:3000
 #
@@ -102,6 +103,20 @@ services:
     ports: ["127.0.0.1:${N3_PORT:-7003}:7001"]
     volumes: ["n3:/data", "secret:/secret:ro"]
 
+  n4:
+    <<: *node
+    profiles: [grow]
+    environment: {<<: *settings, KVSTORE_NAME: n4, KVSTORE_PEER: "n4:7101", KVSTORE_JOIN: "${JOIN:-n1:7101}"}
+    ports: ["127.0.0.1:${N4_PORT:-7004}:7001"]
+    volumes: ["n4:/data", "secret:/secret:ro"]
+
+  n5:
+    <<: *node
+    profiles: [grow]
+    environment: {<<: *settings, KVSTORE_NAME: n5, KVSTORE_PEER: "n5:7101", KVSTORE_JOIN: "${JOIN:-n1:7101}"}
+    ports: ["127.0.0.1:${N5_PORT:-7005}:7001"]
+    volumes: ["n5:/data", "secret:/secret:ro"]
+
   locust-master:
     <<: *locust
     build: {<<: *build, target: loadtest}
@@ -164,6 +179,8 @@ volumes:
   n1:
   n2:
   n3:
+  n4:
+  n5:
   secret:
   prometheus:
   grafana:

@@ -3,19 +3,23 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 import click
+import msgspec
 
 from kvstore.cli.errors import ExitCode
+from kvstore.cli.members.showing import is_under_way, standing
 from kvstore.cli.options import KEY, Choices, Command, choices_options, option, with_nodes
 from kvstore.cli.output import note, show_fields, show_rows
 from kvstore.cli.progress import Progress
+from kvstore.cluster.moving import outcomes
 from kvstore.cluster.workers import work_on_all
 from kvstore.errors import KvstoreError, NoNodeReachable
-from kvstore.paths import CLUSTER, PLACEMENT
+from kvstore.paths import CLUSTER, PLACEMENT, PROGRESS
 
 if TYPE_CHECKING:
     from kvstore.client.over_http.nodes import Nodes
@@ -40,8 +44,12 @@ class Sighting:
 @choices_options
 @click.pass_obj
 def status_command(choices: Choices) -> None:
-    """Show the members, each asked itself. Says on stderr who does not answer, and for whom deletions wait."""
-    sightings = with_nodes(choices, ask_everybody)
+    """Show the members, each asked itself.
+
+    Says on stderr who does not answer, who waits to be admitted, how far a change of the members is, whether versions
+    differ, and for whom deletions wait.
+    """
+    sightings, change = with_nodes(choices, _survey)
     answered = [one for one in sightings if one.overview]
     silent = [one for one in sightings if not one.overview]
     if not answered:
@@ -50,8 +58,13 @@ def status_command(choices: Choices) -> None:
         note(f"{one.address} does not answer: {one.ready}")
     for held_back in purges_held_back(answered):
         note(held_back)
-    overview = max((one.overview for one in answered), key=lambda view: int(view["epoch"]))
-    own = {one.overview["node"]: one for one in answered}
+    overview = max(answered, key=_newness).overview
+    own = {one.overview["node"]: one for one in answered if _is_among(one.overview, overview)}
+    waiting = {node["name"]: node for one in own.values() for node in one.overview.get("candidates", ())}
+    for line in (*_outsiders(answered, overview, waiting), *mixed_protocols(overview["members"])):
+        note(line)
+    if change is not None:
+        note(standing(change))
     rows = [_row(member, own.get(member["name"])) for member in overview["members"]]
     is_damaged = any(row.get("quarantined", "0") != "0" for row in rows)
     show_rows(
@@ -61,7 +74,53 @@ def status_command(choices: Choices) -> None:
         choices.output,
         **{name: overview.get(name) for name in ("cluster_name", "cluster_id", "epoch", "n", "partitions", "moving")},
         unanswered=[one.address for one in silent],
+        candidates=list(waiting.values()),
+        change=msgspec.to_builtins(change),
     )
+
+
+async def _survey(nodes: Nodes) -> tuple[list[Sighting], outcomes.Progress | None]:
+    """What everybody says, and the change that is under way."""
+    sightings = await ask_everybody(nodes)
+    newest = max(sightings, key=_newness)
+    if newest.overview.get("epoch", 0) > 1:
+        with suppress(KvstoreError):
+            change = msgspec.convert(await nodes.look(PROGRESS, only=newest.address), outcomes.Progress)
+            return sightings, change if is_under_way(change) else None
+    return sightings, None
+
+
+def is_member(overview: Mapping[str, Any]) -> bool:
+    """Whether the node that says this takes itself for one."""
+    return _is_among(overview, overview)
+
+
+def _is_among(overview: Mapping[str, Any], newest: Mapping[str, Any]) -> bool:
+    """By its slot, for its name may have been given again."""
+    own = {(one["name"], one["slot"]) for one in overview.get("members", ()) if one["state"] == "self"}
+    return any((one["name"], one["slot"]) in own for one in newest.get("members", ()))
+
+
+def _newness(sighting: Sighting) -> tuple[int, bool, bool]:
+    view = sighting.overview
+    return view.get("epoch", -1), is_member(view), "placement" in view  # older versions tell less
+
+
+def _outsiders(answered: Sequence[Sighting], newest: Mapping[str, Any], waiting: Mapping[str, Any]) -> Iterator[str]:
+    for name, node in waiting.items():
+        yield f"{name} ({node['peer']}) is no member, and waits to be admitted: kvstore cluster join {name}"
+    for one in answered:
+        if one.overview["node"] not in waiting and not _is_among(one.overview, newest):
+            yield f"{one.overview['node']} ({one.address}) is no member; ready: {one.ready}"
+
+
+def mixed_protocols(members: Sequence[Mapping[str, Any]]) -> list[str]:
+    """Who has still to be upgraded, where some were."""
+    spoken = {member["name"]: member["protocol"] for member in members if member.get("protocol")}
+    newest = max(spoken.values(), default=0)
+    older = ", ".join(f"{name} ({protocol})" for name, protocol in spoken.items() if protocol < newest)
+    told = f"versions differ: some members speak protocol {newest}, but not {older}; upgrade before members are changed"
+    return [told] if older else []
 
 
 async def ask_everybody(nodes: Nodes) -> list[Sighting]:

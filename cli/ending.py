@@ -119,6 +119,11 @@ async def change(what: str, work: Awaitable[Result]) -> Result:
     return result
 
 
+def know(words: str) -> None:
+    """What is said from now on of the change, by who is told to end."""
+    _now.known = words
+
+
 def known_of_the_change() -> str:
     """In words; empty where it was not begun."""
     return _now.known

@@ -37,6 +37,7 @@ COMMANDS = {
     "import": "kvstore.cli.transfer.commands",
     "export": "kvstore.cli.transfer.commands",
     "status": "kvstore.cli.cluster",
+    "cluster": "kvstore.cli.members.commands",
     "health": "kvstore.cli.health",
     "replicas": "kvstore.cli.cluster",
     "repair": "kvstore.cli.cluster",

@@ -45,6 +45,7 @@ def test_every_option_is_an_environment_variable_too() -> None:
     """The group reads `--endpoints` and `-o`, load_config the settings of serve: each in one place only.
 
     KVSTORE_FILE names the file that keeps locks, and is set under `lock run`: `get --file` must not write over it.
+    And no variable that was left lying about may accept a loss of data.
     """
     everything = {**commands(), "serve": click.Command("none"), "kvstore": program.kvstore}
     mute = {
@@ -53,6 +54,7 @@ def test_every_option_is_an_environment_variable_too() -> None:
         for parameter in command.params
         if isinstance(parameter, click.Option) and parameter.envvar is None
     }
+    mute.remove("cluster recover --accept-data-loss")
     assert {option for option in mute if option.endswith(" --file")} == {"put --file", "get --file"}
     assert {option.rpartition(" ")[2] for option in mute} == {"--endpoints", "-o", "--version", "--file"}
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
-from kvstore.cli.cluster import Sighting, ask_everybody, purges_held_back
+from kvstore.cli.cluster import Sighting, ask_everybody, mixed_protocols, purges_held_back
 from kvstore.errors import NoNodeReachable
 
 
@@ -23,6 +23,12 @@ def test_it_names_those_for_whom_deletions_wait() -> None:
 def test_silent_nodes_and_older_versions_say_nothing_of_it() -> None:
     older = Sighting("http://n2", {"node": "n2"}, "yes")
     assert purges_held_back([Sighting("http://n1", {}, "no answer"), older]) == []
+
+
+def test_it_names_those_who_have_still_to_be_upgraded() -> None:
+    members = [{"name": "n1", "protocol": 5}, {"name": "n2", "protocol": None}, {"name": "n3", "protocol": 4}]
+    assert "but not n3 (4);" in mixed_protocols(members)[0]
+    assert mixed_protocols(members[:2]) == []
 
 
 class Reached:

@@ -14,11 +14,11 @@ from tests.cluster.ports import PortBlock
 from tests.docker.files import ROOT
 
 NODES = ("n1", "n2", "n3")
-PROFILES = ("loadtest", "observability")
+PROFILES = ("grow", "loadtest", "observability")
 COMMAND_TIMEOUT_S = 900.0
 """A build installs everything, on a machine that others use."""
 HEALTHY_TIMEOUT_S = 120.0
-PORTS = ("N1_PORT", "N2_PORT", "N3_PORT", "LOCUST_PORT", "PROMETHEUS_PORT", "GRAFANA_PORT")
+PORTS = ("N1_PORT", "N2_PORT", "N3_PORT", "N4_PORT", "N5_PORT", "LOCUST_PORT", "PROMETHEUS_PORT", "GRAFANA_PORT")
 
 
 def run(command: Sequence[str], **variables: str) -> str:

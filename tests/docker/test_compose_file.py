@@ -91,6 +91,7 @@ def test_profiles_are_asked_for_by_name() -> None:
     assert {name for name, those in profiles.items() if those == ()} == {"secret", *NODES}
     assert {name for name, those in profiles.items() if those == ("loadtest",)} == {"locust-master", "locust-worker"}
     assert {name for name, those in profiles.items() if those == ("observability",)} == {"prometheus", "grafana"}
+    assert {name for name, those in profiles.items() if those == ("grow",)} == {"n4", "n5"}
     assert SERVICES["locust-worker"]["scale"] == 2
 
 

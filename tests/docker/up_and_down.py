@@ -1,4 +1,4 @@
-"""The containers, really run: up, one killed, written and read through the rest, loaded, watched, and down again.
+"""The containers, really run: up, one killed, written and read through the rest, loaded, watched, grown, and down.
 
 `make docker-test` names this file; `make test` does not find it, since it builds images and takes minutes. It runs
 with `docker compose` and with docker-compose 1.29, whichever are there.
@@ -16,7 +16,9 @@ from typing import Any
 import pytest
 
 from tests.cluster.cli_runner import Cli
+from tests.cluster.client import Client
 from tests.cluster.harness import wait_until
+from tests.cluster.stream import Stream, check_strong
 from tests.docker.compose import NODES, Compose, answers, run
 from tests.docker.files import Query, queries, yaml_of
 
@@ -191,3 +193,28 @@ def found(prometheus: str, query: Query) -> list[Any]:
     assert answer is not None, f"Prometheus refuses {query.expression}"
     rows: list[Any] = answer["data"]["result"]
     return rows
+
+
+def test_services_are_added_and_taken_away_under_load(compose: Compose, cli: Cli) -> None:
+    """As docs/change-a-cluster.md has it; the way back from outside, where the nodes' own names mean nothing."""
+    first = [compose.containers(node) for node in NODES]
+    addresses = [compose.endpoint(node).removeprefix("http://") for node in NODES]
+    assert cli("put", "moved", "6").code == 0
+    with Stream(addresses, [f"stream/{number}" for number in range(4)], timeout="30s") as stream:
+        compose("up", "-d", profiles=["grow"])
+        wait_until(lambda: len(cli("status").json()["candidates"]) == 2, "n4 and n5 to call")
+        for command in ("join n4", "join n5", "plan", "commit"):
+            compose("exec", "-T", "n1", "kvstore", "cluster", *command.split())
+        compose.wait_healthy("n4", "n5")
+        assert through(compose, "n5")("get", "moved").out == b"6"
+
+        for command in ("leave n4", "leave n5", "commit"):
+            assert (ended := cli("cluster", *command.split())).code == 0, ended.err
+        compose("rm", "--stop", "--force", "n4", "n5")
+        stream.wait_acknowledged(3)
+
+    assert [compose.containers(node) for node in NODES] == first
+    with Client(addresses[0]) as client:
+        for told in stream.told.values():
+            assert (told.unknown, told.refused) == (set(), set())
+            check_strong(client, told)

@@ -1,0 +1,1 @@
+"""`kvstore cluster`: changes of the members."""

@@ -1,0 +1,85 @@
+"""Follows a change of members to its end. The cluster carries it out by itself: this only looks on."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from contextlib import suppress
+
+from kvstore.cli import ending
+from kvstore.cli.errors import CommandFailed, ExitCode
+from kvstore.cli.members.asking import Members
+from kvstore.cli.members.showing import how_far, is_under_way
+from kvstore.cli.progress import Progress as Bar
+from kvstore.cluster.moving.outcomes import Progress
+from kvstore.errors import KvstoreError
+from kvstore.paths import PROGRESS
+
+LOOK_EVERY_S = 0.3
+LOOK_TIMEOUT_S = 6.0
+SILENCE_S_MAX = 120.0
+"""How long nobody may know of the change: time enough to start all nodes again."""
+SPREAD_S_MAX = 3.0
+"""How long its end may take to reach all who answer, so that what is asked next finds it at each of them."""
+HELD_UP_S = 1.0
+"""What is waited for no longer than this is the usual course of things."""
+PICK_UP = "`kvstore cluster progress` picks it up"
+
+
+async def follow(members: Members, number: int) -> Progress:
+    """How the change of that number ended. Raises CommandFailed where that can't be learnt."""
+    ending.know(f"the change goes on by itself: {PICK_UP}, and `kvstore cluster abort` turns it back while it can")
+    with Bar() as bar:
+        end = await _watch(members, number, bar)
+    ending.know(f"the change is {end.state}")
+    with suppress(TimeoutError):
+        async with asyncio.timeout(SPREAD_S_MAX):
+            while not await members.have_reached(end.epoch):  # noqa: ASYNC110 - other processes set no event
+                await asyncio.sleep(LOOK_EVERY_S)
+    return end
+
+
+async def _watch(members: Members, number: int, bar: Bar) -> Progress:
+    epoch, heard_s, hindrances = number, time.monotonic(), _Hindrances(bar)
+    while True:
+        now = await _news(members, epoch)
+        if isinstance(now, str):
+            if time.monotonic() - heard_s > SILENCE_S_MAX:
+                told = f"for {SILENCE_S_MAX:g} s no node has said how far the change is ({now})"
+                raise CommandFailed(f"{told}. It goes on once they are back, and {PICK_UP}", ExitCode.UNKNOWN)
+            hindrances.tell(("a node that says how far the change is",))
+        elif now.change != number:
+            told = "the change has ended, and another was committed before a node said how"
+            raise CommandFailed(f"{told}: `kvstore status` shows the members", ExitCode.UNKNOWN)
+        else:
+            epoch, heard_s = now.epoch, time.monotonic()
+            bar.show(how_far(now), 1.0 if now.state == "done" else min(now.share_done, 0.99), 1.0)
+            if not is_under_way(now):
+                return now
+            hindrances.tell(now.waits_for)
+        await asyncio.sleep(LOOK_EVERY_S)
+
+
+async def _news(members: Members, epoch: int) -> Progress | str:
+    """The word of a node that knows that epoch at least, or why there is none."""
+    try:
+        now = await members.get(PROGRESS, Progress, LOOK_TIMEOUT_S)
+    except (KvstoreError, CommandFailed) as error:
+        return str(error)
+    return now if now.epoch >= epoch else "those that answer are behind"
+
+
+class _Hindrances:
+    """Says what holds the change up, once each time that it does."""
+
+    def __init__(self, bar: Bar) -> None:
+        self._bar = bar
+        self._due_s: dict[str, float] = {}
+
+    def tell(self, reasons: tuple[str, ...]) -> None:
+        now_s = time.monotonic()
+        self._due_s = {reason: self._due_s.get(reason, now_s + HELD_UP_S) for reason in reasons}
+        for reason, due_s in self._due_s.items():
+            if due_s <= now_s:
+                self._bar.say(f"waits for: {reason}")
+                self._due_s[reason] = float("inf")
