@@ -387,10 +387,15 @@ class HttpListener(web.Server):
             self._no_room_until_s = now_s + LOOK_AGAIN_S
         return one or newcomer
 
-    def close_idle(self) -> None:
+    @property
+    def expects_request(self) -> bool:
+        """Whether somebody has connected, and asked nothing yet."""
+        return any(one.quiet_since_s is None and not one.is_busy for one in self.open)
+
+    def close_idle(self, *, but_newcomers: bool = False) -> None:
         """Closes what is not at work. aiohttp's pre_shutdown would also cut off bodies that are still coming in."""
         for one in list(self.open):
-            if not one.is_busy:
+            if not one.is_busy and not (but_newcomers and one.quiet_since_s is None):
                 one.force_close()
 
     async def shutdown(self, timeout: float | None = None) -> None:

@@ -135,6 +135,9 @@ class Dispatcher:
         self._idle = asyncio.Event()
         self.in_flight = 0
         self.draining = False
+        """Whether the node stops: every answer says so, and closes its connection."""
+        self.wanted_s = float("-inf")
+        """When it last answered, while draining, somebody who did not only watch it."""
 
     def enter(self, visit: Visit, request: Head) -> Route:
         """What every request has to pass, whichever way it came, in this order: the guard (framing, host, origin), a
@@ -287,6 +290,9 @@ class Dispatcher:
             self._overload.holding.answered()
         if self.draining:
             answer.keep_alive = False
+            answer.common += "KV-Stopping: true\r\n"
+            if visit.admission is not None:
+                self.wanted_s = self.clock()
         took_s = None if visit.has_waited else self.clock() - visit.started_s
         self._metrics.count_request(head.method, visit.level, answer.status, took_s)
         if self._log_requests:
@@ -308,7 +314,8 @@ class Dispatcher:
     async def drained(self) -> None:
         """Waits until no request is under way; from now on every answer closes its connection."""
         self.draining = True
-        if self.in_flight:
+        while self.in_flight:
+            self._idle.clear()
             await self._idle.wait()
 
 

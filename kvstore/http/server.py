@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 import resource
 import socket
@@ -32,6 +33,13 @@ KIND = ("kind",)
 """The label of what is told for each kind of request."""
 CLOSE_S = 1.0
 """How long connections may take to write their last answers once all requests are answered."""
+NOTICE_S = 0.3
+"""How long a node that stops goes on serving after it has said so, and after each request. Longer than the client
+library trusts a sign of life, so none of its writes meets a connection that closes."""
+NOTICE_SHARE = 0.1
+"""Of the time for draining: for so long at most, requests that keep coming prolong the notice."""
+NEWCOMER_S, NEWCOMER_STEP_S = 0.25, 0.005
+"""How long the request may take to come of a client that connected at the last moment."""
 
 log = structlog.get_logger()
 
@@ -88,6 +96,16 @@ class HttpServer:
         self._register()
         log.info("http listens", address=str(self.address))
 
+    async def give_notice(self, timeout_s: float) -> None:
+        """Serves on until clients have gone elsewhere; each answer closes its connection. timeout_s: as for stop()."""
+        if self._entrance is None:
+            return
+        dispatcher = self._dispatcher
+        dispatcher.draining, dispatcher.wanted_s = True, dispatcher.clock()
+        end_s = dispatcher.clock() + min(timeout_s, max(NOTICE_S, NOTICE_SHARE * timeout_s))
+        while (left_s := min(end_s, dispatcher.wanted_s + NOTICE_S) - dispatcher.clock()) > 0:  # noqa: ASYNC110
+            await asyncio.sleep(left_s)
+
     async def stop(self, timeout_s: float) -> None:
         """Accepts nothing new, finishes what is under way for so long, and closes every connection. Idempotent.
 
@@ -96,11 +114,16 @@ class HttpServer:
         if self._entrance is None:
             return
         entrance, self._entrance = self._entrance, None
-        entrance.close()
         self.service.overload.lag.stop()
         self._dispatcher.draining = True
         self.service.overload.waiters.is_stopping = True
         self.service.locks.stop_waiting()
+        self._listener.close_idle(but_newcomers=True)
+        await entrance.close_behind_all(self._listener)
+        await asyncio.sleep(NEWCOMER_STEP_S)  # who was accepted in this turn is a connection in one of the next
+        end_s = self._dispatcher.clock() + min(NEWCOMER_S, timeout_s)
+        while self._listener.expects_request and self._dispatcher.clock() < end_s:  # noqa: ASYNC110 - this runs once
+            await asyncio.sleep(NEWCOMER_STEP_S)
         self._listener.close_idle()
         try:
             async with asyncio.timeout(timeout_s):
@@ -191,6 +214,21 @@ class Entrance:
         """Where it listens."""
         port: int = self._servers[0].sockets[0].getsockname()[1]
         return port
+
+    async def close_behind_all(self, make: Callable[[], asyncio.Protocol]) -> None:
+        """Closes, and lets in who is in the backlog: he would be reset, and not know what became of his request."""
+        for further in self._servers[1:]:  # first, for the process may have no file to spare
+            further.close()
+        last = [socket.socket(fileno=os.dup(bound.fileno())) for bound in self._servers[0].sockets]
+        self.close()
+        waiting: list[socket.socket] = []
+        for bound in last:
+            with bound, contextlib.suppress(OSError):  # nobody is left
+                bound.setblocking(False)
+                while len(waiting) < BACKLOG:
+                    waiting.append(bound.accept()[0])
+        loop = asyncio.get_running_loop()
+        await asyncio.gather(*(loop.connect_accepted_socket(make, one) for one in waiting), return_exceptions=True)
 
     def close(self) -> None:
         """Lets nobody in any more; those who are in stay."""

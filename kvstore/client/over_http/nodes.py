@@ -13,8 +13,8 @@ Any node answers for any key. Which try may follow a failed one depends on what 
                                                for a lock once its node may not be there any more. Any other write
                                                waits for as long as the node shows that it is there
 
-So where there are several nodes, a write goes to one that has just given a sign of life (signs_of_life.py). Which node
-is the first to be asked is all that routing (kvstore/routing) has a say in.
+So where there are several nodes, a write goes to one that has just given a sign of life (signs_of_life.py), and has
+not said with it that it stops. Which node is the first to be asked is all that routing (kvstore/routing) has a say in.
 
 "Timeouts, retries, and backoff with jitter" (M. Brooker, Amazon Builders' Library, 2019) says why pauses are random.
 """
@@ -139,6 +139,8 @@ class Nodes:
         self._routing = routing and len(self.endpoints) > 1
         self._router: Router | None = None
         self._preferred = 0
+        self.stopping: set[str] = set()
+        """The endpoints whose last answer said so: their connections may close under a request."""
 
     async def __aenter__(self) -> Nodes:
         self.open()
@@ -223,6 +225,14 @@ class Nodes:
             self._router.answered(answer.endpoint, answer.headers)
         if answer.status in _ASK_ELSEWHERE_NEXT:
             self.pass_over(answer.endpoint)
+        self._note_stopping(answer)
+
+    def _note_stopping(self, answer: NodeAnswer) -> None:
+        if "KV-Stopping" in answer.headers:
+            self.stopping.add(answer.endpoint)
+            self.pass_over(answer.endpoint)
+        else:
+            self.stopping.discard(answer.endpoint)
 
     def pass_over(self, endpoint: str) -> None:
         """Lets later requests start behind a node that failed, unless another request moved on already."""
@@ -234,7 +244,7 @@ class Nodes:
     async def _why_silent(self, endpoint: str, timeout_s: float) -> str | None:
         """None when the node there answers in time, whatever it says, or hangs up."""
         try:
-            await self._connections.ask(endpoint, "GET", LIVE, timeout_s)
+            self._note_stopping(await self._connections.ask(endpoint, "GET", LIVE, timeout_s))
         except ReadFailed as error:
             return str(error) if isinstance(error, ReadTimedOut) else None
         except NoNodeReachable as error:  # one with no room for more hangs up; a wrong address is told by the request
@@ -351,6 +361,8 @@ class _Tries:
             return await self._send(endpoint, end_s)
         if (why := await life.why_silent(endpoint)) is not None:
             raise NoNodeReachable(why)
+        if endpoint in self._nodes.stopping:
+            raise NoNodeReachable("it is stopping")
         try:
             async with life.watched(endpoint, None if silence is None else lambda: _settle(silence)):
                 return await self._send(endpoint, end_s)
