@@ -50,3 +50,8 @@ def quorum_size(level: Level, n: int, asked: int | str | None) -> int:
             "or choose consistency=weak"
         )
     return count
+
+
+def fitted(level: Level, n: int, needed: int) -> int:
+    """What becomes of a quorum_size() where N has changed since it was worked out."""
+    return min(n, max(needed, majority(n) if level is Level.STRONG else 1))

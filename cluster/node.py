@@ -24,14 +24,21 @@ from kvstore.cluster.coordination.writing.company import Company
 from kvstore.cluster.coordination.writing.forwarding import Forwards
 from kvstore.cluster.coordination.writing.merge_back import MergeBack
 from kvstore.cluster.coordination.writing.primary import Primary
+from kvstore.cluster.coordination.writing.succession import Succession
 from kvstore.cluster.coordination.writing.weak_writing import WeakWriter
 from kvstore.cluster.link.transport import Transport, ask
 from kvstore.cluster.locks.locks import ClusterLocks
 from kvstore.cluster.membership.failure_detector import HEARTBEAT_INTERVAL_S
 from kvstore.cluster.membership.fitness import Bar, Fitness, Roster
 from kvstore.cluster.membership.topology import Topology
+from kvstore.cluster.moving.admin import Admin
+from kvstore.cluster.moving.entering import NEW_FOLDER, facts_of
+from kvstore.cluster.moving.mover import Mover
+from kvstore.cluster.moving.pace import BYTES_PER_S, Pace
+from kvstore.cluster.moving.register import TopologyRegister
 from kvstore.cluster.protocol.lock_messages import LockRequest
 from kvstore.cluster.protocol.messages import (
+    MOVING_PROTOCOL,
     AcceptMany,
     Alive,
     Answer,
@@ -40,13 +47,18 @@ from kvstore.cluster.protocol.messages import (
     ForwardMany,
     Heartbeat,
     Held,
+    OnTopology,
     PrepareMany,
     Read,
+    ReplicaRequest,
     Request,
     Respond,
     Scan,
+    UnderEpoch,
     Unfit,
+    WrongEpoch,
 )
+from kvstore.cluster.protocol.moving_messages import HandOver, MovingRequest, Report
 from kvstore.cluster.protocol.prepared import PREPARED_MS_MAX, PreparedBallots
 from kvstore.cluster.protocol.repair_messages import (
     CompareEntries,
@@ -70,7 +82,7 @@ from kvstore.cluster.repair.parts import Parts
 from kvstore.cluster.replica.marks import PartitionMarks
 from kvstore.cluster.replica.replica import Replica
 from kvstore.cluster.requests import FencedReadOutcome, ReadRequest
-from kvstore.cluster.tasks import Tasks, settle
+from kvstore.cluster.tasks import Tasks, settle, until
 from kvstore.cluster.wall_watch import WallWatch
 from kvstore.storage.engine import Engine
 from kvstore.storage.group_commit import GroupCommit
@@ -84,6 +96,8 @@ LEAVE_S, DRAIN_STEP_S = 0.1, 0.01
 """Until the others have heard that a node stops, and what they had sent it before has come: a fraction of that."""
 QUICK_BEATS, QUICK_INTERVAL_S = 100, 0.02
 """A node that has just started asks what others remember of it before it takes part, and asks quickly for a while."""
+_OF_ONE_KEY = frozenset(get_args(ReplicaRequest))
+_OF_APPLICATIONS = frozenset({DigestRead, AcceptMany, Forward, *_OF_ONE_KEY})
 _COMPARING = frozenset({CompareRoots, CompareLeaves, CompareEntries, RepairPartition})
 _FLOORS = frozenset({Gate, Confirm, Purge})
 _LOCKS = frozenset(get_args(LockRequest))
@@ -112,8 +126,14 @@ class ClusterNode:
         scrub_period_s: float = 60.0,
         anti_entropy_interval_s: float = INTERVAL_S,
         purge_after_s: float = PURGE_AFTER_S,
+        move_bytes_per_s: int = BYTES_PER_S,
+        enter: Callable[[Topology], None] = lambda topology: None,
     ) -> None:
-        """The engine is open, and `commits` writes to it. place: what no copy of its folder shares; see PLACE."""
+        """The engine is open, and `commits` writes to it. place: what no copy of its folder shares; see PLACE.
+
+        enter(topology): the transport sends what it has queued, and from then on topology() gives this one.
+        """
+        self._enter = enter
         self.slot, self._topology, self._engine, self._commits = slot, topology, engine, commits
         self._transport, self._clock, self._tasks = transport, clock, tasks
         ceiling_ms = int(engine.facts.get(CLOCK_CEILING, b"0"))
@@ -134,9 +154,10 @@ class ClusterNode:
             on_kept_aside=self._on_kept_aside,
         )
         self.context = Context(transport, self.ballots, clock, random, self.roster)
+        self.context.epoch = topology().epoch
         self.prepared = PreparedBallots(self.replica.peek, self._expired_up_to)
         self._company = Company(slot, clock.monotonic_s, self.replica.weak_accepts)
-        self.fitness.on_fit = self._others_proposed
+        self.fitness.on_fit = self._on_fit
         self._in_touch_s = inf
         """When this node ran last and saw a majority; nothing is late before the first beat."""
         self.primary = Primary(
@@ -149,6 +170,8 @@ class ClusterNode:
             engine,
             commits,
             tasks,
+            topology=topology,
+            own_slot=slot,
             partition_of=self.trees.partition_of,
             keep_aside=self.replica.states.keep_aside,
             kept_aside=lambda: (len(self.merge_back), self.merge_back.size_bytes),
@@ -167,6 +190,7 @@ class ClusterNode:
             self.context, self.replica, self.fitness, topology, slot, self.weak_writer, self.primary
         )
         self.context.submit = self.coordinator.submit_one
+        self._succession = Succession(self.context, self.primary, self.coordinator.submit, topology, slot, tasks)
         self._listing = Listing(self.context, self.coordinator.read, topology, slot)
         self.page = self._listing.page
         self.write, self.begin_write = self.coordinator.write, self.coordinator.begin_write
@@ -185,12 +209,14 @@ class ClusterNode:
         parts = Parts(
             self.context, self.replica, engine, commits, self.marks, self.trees, self.fitness, tasks, topology, slot
         )
+        self.register = TopologyRegister(parts, self.learn)
         self.recollection = Recollection(
             parts,
             place=place,
             clock_offset_max_s=clock_offset_max_s,
             scrub_period_s=scrub_period_s,
             on_changed=self._beat_all,
+            on_lost=self.register.forget,
         )
         self.floor_member = FloorMember(
             parts,
@@ -203,6 +229,9 @@ class ClusterNode:
         self.hints.on_added = self.merge_back.on_added = self.floor_member.note
         self.anti_entropy = AntiEntropy(parts, anti_entropy_interval_s, self.floor_member.adopt)
         self.floors = Floors(parts, self.anti_entropy.comparing, purge_after_s, clock_offset_max_s)
+        self._pace, above_all = Pace(clock, move_bytes_per_s), partial(self.recollection.rounds.above_all, margin=False)
+        self.mover = Mover(parts, self.register, self._pace, self.hints, self.merge_back, above_all)
+        self.admin = Admin(parts, self.register, self.mover, self.learn)
 
     async def load(self) -> None:
         """Brings into memory what is on disk; to be awaited before anything is asked of this node. Commits must run."""
@@ -224,6 +253,36 @@ class ClusterNode:
         self._tasks.spawn(self.floors.run(), "raise floors")
         self._tasks.spawn(self.locks.keeper.run(), "watch leases")
         self._tasks.spawn(self._beat(), "heartbeat")
+        self._tasks.spawn(self.mover.run(), "change the members")
+        self.mover.entered()
+
+    def learn(self, topology: Topology) -> None:
+        """Enters that topology's epoch, if it is a later one. It is on disk before anything that is decided in it."""
+        before, recollection = self._topology(), self.recollection
+        if not topology.is_changed or topology.epoch <= before.epoch or topology.cluster_id != before.cluster_id:
+            return
+        is_stranger = not (before.is_changed or recollection.peers.slots or self.register.state.record)
+        for fact in facts_of(topology, self.slot).items():
+            self._commits.set_fact(*fact)
+        self._enter(topology)
+        self.context.epoch = topology.epoch
+        move = topology.last_move
+        log.info("entered an epoch", epoch=topology.epoch, phase=move and move.phase.value, steps=move and move.steps)
+        pairs = zip(before.replica_slots, topology.replica_slots, strict=True)
+        changed = [old for old, new in pairs if old != new and self.slot in (*old, *new)]
+        if is_stranger:
+            recollection.lose(NEW_FOLDER)
+        elif self.register.is_forgotten and any(self.slot not in old for old in changed):
+            recollection.lose("it has recovered without partitions that it may have had")
+        recollection.entered(has_other_sets=bool(changed))
+        if topology.homes != before.homes:
+            self._others_proposed()
+            self._succession.entered(before)
+        if topology.sets != before.sets or topology.leaving != before.leaving:
+            self.hints.address_anew()
+        self.register.entered()
+        self.mover.entered()
+        self._beat_all()
 
     # -- what applications ask ---------------------------------------------------------------------------------
 
@@ -266,6 +325,10 @@ class ClusterNode:
     def on_request(self, request: Request, age_ms: int, respond: Respond, token: int) -> None:
         """Handles one request of a peer, or of this node to itself; respond(token, reply) follows."""
         kind = type(request)
+        self._pace.requests += kind in _OF_APPLICATIONS
+        self._handle(kind, request, age_ms, respond, token)
+
+    def _handle(self, kind: type, request: Request, age_ms: int, respond: Respond, token: int) -> None:
         if kind is DigestRead:
             self.replica.handle_digest_read(request, respond, token)  # type: ignore[arg-type]
         elif kind is AcceptMany:
@@ -274,6 +337,8 @@ class ClusterNode:
             self.replica.handle_prepares(request, respond, token)  # type: ignore[arg-type]
         elif kind is Forward or kind is ForwardMany:
             self.forwards.handle(request, age_ms, respond, token)  # type: ignore[arg-type]
+        elif kind in _OF_ONE_KEY:
+            self._handle_one(request, respond, token)  # type: ignore[arg-type]
         elif kind is Scan:
             self._tasks.spawn(self._scan(request, respond, token), "scan")  # type: ignore[arg-type]
         elif kind is Heartbeat:
@@ -288,20 +353,50 @@ class ClusterNode:
             why_unfit = self.fitness.why_no_writes(needs_room=False) if self.fitness.bars else None
             self.locks.handle(request, age_ms, why_unfit, respond, token)  # type: ignore[arg-type]
         else:
-            self.replica.handle(request, respond, token)  # type: ignore[arg-type]
+            self._handle_moving(request, age_ms, respond, token)  # type: ignore[arg-type]
+
+    def _handle_one(self, request: ReplicaRequest, respond: Respond, token: int) -> None:
+        """Rounds ask whom their topology names; a repair may come to who has dropped the partition since it began."""
+        topology = self._topology()
+        if topology.is_changed and not topology.keeps(self.slot, self.trees.partition_of(request.key)):
+            respond(token, Unfit("this node holds no replica of the key"))
+        else:
+            self.replica.handle(request, respond, token)
+
+    def _handle_moving(
+        self, request: UnderEpoch | OnTopology | MovingRequest, age_ms: int, respond: Respond, token: int
+    ) -> None:
+        match request:
+            case UnderEpoch(epoch, inner) if self._topology().serves(epoch):
+                self._handle(type(inner), inner, age_ms, respond, token)
+            case UnderEpoch():
+                respond(token, WrongEpoch(self._topology().epoch, b""))
+            case OnTopology():
+                self.register.handle(request, respond, token)
+            case Report():
+                self.mover.report(request, respond, token)
+            case HandOver():
+                self._tasks.spawn(self._succession.hand_over(request, respond, token), "hand over as primary")
+            case _:
+                self._tasks.spawn(self.mover.holdings.answer(request, respond, token), "answer a stream")
 
     def _beat_heard(self, beat: Heartbeat, respond: Respond, token: int) -> None:
         self.roster.told(beat.slot, beat.fitness | self.wall_watch.seen(beat.slot))
+        self.roster.protocols[beat.slot] = beat.protocol
         told = self.recollection.beaten_by(beat)
         sequence, highest = self._engine.commit_sequence, self.ballots.highest
         is_noted = self.recollection.has_noted(beat.slot)
         recall = self.recollection.recall(beat)
-        respond(token, Alive(self._clock.wall_ms(), sequence, self._bars_told, told, highest, is_noted, recall))
+        wall_ms, bars = self._clock.wall_ms(), self._bars_told
+        respond(token, Alive(wall_ms, sequence, bars, told, highest, is_noted, recall, MOVING_PROTOCOL))
 
     async def _scan(self, scan: Scan, respond: Respond, token: int) -> None:
         reason = self.fitness.why_no_reads() if self.fitness.bars else None
         if reason is None:
+            epoch = self._topology().epoch
             reply = await self.replica.scan(scan)
+            if not self._topology().serves(epoch):
+                reply = Unfit("partitions have moved meanwhile")
             reason = self.fitness.why_no_reads() if self.fitness.bars else None  # rows may have gone meanwhile
         respond(token, Unfit(reason) if reason is not None else reply)
 
@@ -337,6 +432,7 @@ class ClusterNode:
             self.slot,
             self._engine.incarnation,
             self.recollection.boot,
+            MOVING_PROTOCOL,
         )
         for member in self._topology().members:
             if member.slot != self.slot:
@@ -344,6 +440,7 @@ class ClusterNode:
 
     def _beaten(self, sent_s: float, boot: int, slot: int, answer: Answer) -> None:
         if isinstance(answer, Alive):
+            self.roster.protocols[slot] = answer.protocol
             self.wall_watch.heard(slot, answer.wall_ms, sent_s)
             self.roster.told(slot, answer.fitness | self.wall_watch.seen(slot))
             self.recollection.answered(slot, answer, sent_s, boot)
@@ -352,6 +449,11 @@ class ClusterNode:
         """Where others may have taken this node for dead, they proposed in its place."""
         if self._clock.monotonic_s() - self._in_touch_s > OUT_OF_TOUCH_S:
             self._others_proposed()
+
+    def _on_fit(self) -> None:
+        self._others_proposed()
+        self._succession.succeed(range(self.trees.partitions), self._topology().by_slot)
+        self.mover.tidy_up()  # a recovery may have brought rows of partitions that moved meanwhile
 
     def _others_proposed(self) -> None:
         """What was promised to this node before is worth nothing now: accepts under it would be refused, and whose
@@ -375,20 +477,23 @@ class ClusterNode:
         what became of it. Waits for the conversations under way, then leaves the clock's exact ceiling behind.
         """
         deadline_s = self._clock.monotonic_s() + timeout_s
-        self.forwards.is_closed = True
-        if any(slot != self.slot and self._transport.is_alive(slot) for slot in self._topology().by_slot):
+
+        def announce() -> None:
+            self.forwards.is_closed = True
             self._beat_all()
+
+        await self._succession.retire(announce)
+        if any(slot != self.slot and self._transport.is_alive(slot) for slot in self._topology().by_slot):
             await asyncio.sleep(min(LEAVE_S, timeout_s))
-        # An event per conversation would cost the hot path; this runs once.
-        while len(self.context.sweeper) and self._clock.monotonic_s() < deadline_s:  # noqa: ASYNC110
-            await asyncio.sleep(DRAIN_STEP_S)
+        await until(lambda: not self.context.sweeper, deadline_s - self._clock.monotonic_s(), DRAIN_STEP_S)
         self._commits.set_fact(CLOCK_CEILING, str(self.ballots.seal()).encode())
 
     def is_majority_visible(self) -> bool:
         """Whether any replica set has a majority that seems alive from here."""
         topology = self._topology()
         alive = {member.slot for member in topology.members if self.roster.is_writable(member.slot)}
-        return any(len(alive.intersection(slots)) >= topology.majority for slots in topology.replica_slots)
+        sets = zip(topology.replica_slots, topology.votes, strict=True)
+        return any(votes(alive.intersection(slots)) >= topology.majority for slots, votes in sets)
 
 
 def version_of(answer: Answer | None) -> int | Literal["unreachable"] | None:

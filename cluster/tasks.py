@@ -31,6 +31,14 @@ def settle(future: asyncio.Future[Result], result: Result) -> None:
         future.set_result(result)
 
 
+async def until(is_true: Callable[[], bool], timeout_s: float, look_s: float = 0.02) -> None:
+    """Returns when it is true, or the time is up: for rare waits, where an event would cost each request something."""
+    now_s = asyncio.get_running_loop().time
+    deadline_s = now_s() + timeout_s
+    while not is_true() and now_s() < deadline_s:  # noqa: ASYNC110
+        await asyncio.sleep(look_s)
+
+
 class Tasks:
     """The tasks of one node."""
 

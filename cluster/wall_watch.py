@@ -82,16 +82,16 @@ class WallWatch:
         self._refuse(judgement)
 
     def _refuse(self, judgement: Judgement) -> None:
-        before, by_slot = self._refused, self._topology().by_slot
+        before, name_of = self._refused, self._topology().name_of
         self._refused = {
-            slot: f"the wall clock of {by_slot[slot].name} is off: {_shown(ms)} this node's, and no majority of the "
+            slot: f"the wall clock of {name_of(slot)} is off: {_shown(ms)} this node's, and no majority of the "
             f"members is within {self._allowed_offset_s:g} s of it"
             for slot, ms in judgement.wrong_ms.items()
         }
         for slot in self._refused.keys() - before.keys():
             log.warning("a peer is refused: its wall clock is off", reason=self._refused[slot])
         for slot in before.keys() - self._refused.keys():
-            log.warning("a peer is no longer refused for its wall clock", peer=by_slot[slot].name)
+            log.warning("a peer is no longer refused for its wall clock", peer=name_of(slot))
 
     def _follow(self) -> None:
         is_shared = self._judgement.verdict is Verdict.RIGHT
@@ -116,7 +116,7 @@ class WallWatch:
         return self._clock.wall_ms() - self._clock.monotonic_s() * 1000
 
     def _peers(self) -> Iterable[int]:
-        return (member.slot for member in self._topology().members if member.slot != self._own_slot)
+        return (slot for slot in self._topology().electorate if slot != self._own_slot)
 
 
 def _shown(ahead_ms: float) -> str:

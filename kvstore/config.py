@@ -48,7 +48,8 @@ def load_config(
     faults += _near_misses(environ, flags)
     values = _parse_all(flags, environ, file, str(toml_file), faults)
     # Those between settings, each of which is right by itself; nothing is said of settings that are missing.
-    faults += [*_membership(values), *_exposure(values), *_collision(values), *_haste(values)]
+    faults += _joining(values) if values.get("join") else _membership(values)
+    faults += [*_exposure(values), *_collision(values), *_haste(values)]
     if faults:
         raise ConfigError(faults)
     values["cluster_secret"] = values.pop("cluster_secret_file")
@@ -61,6 +62,7 @@ def _parse_all(
     flags: Mapping[str, str | None], environ: Mapping[str, str], file: Mapping[str, str], path: str, faults: list[str]
 ) -> dict[str, Any]:
     values: dict[str, Any] = {}
+    joins = bare(flags.get("join") or environ.get("KVSTORE_JOIN") or file.get("join") or "")
     for setting in SETTINGS:
         sources = (
             (setting.flag, flags.get(setting.name)),
@@ -69,6 +71,8 @@ def _parse_all(
             ("the default", setting.default),
         )
         origin, text = next(((origin, text) for origin, text in sources if text is not None), ("", None))
+        if text is None and joins and setting.name == "members":
+            continue
         if text is None:
             faults.append(f"{setting.flag} is missing: {setting.help}; {setting.variable} or a TOML file will do, too")
             continue
@@ -152,12 +156,33 @@ def _membership(values: Mapping[str, Any]) -> list[str]:
     own = next((member for member in members if member.name == name), None)
     if own is None:
         names = ", ".join(member.name for member in members)
-        return [f"--name is {name!r}, which is not among the members ({names}): --members lists this node, too"]
+        return [
+            f"--name is {name!r}, which is not among the members ({names}): --members lists this node, too; "
+            "one that comes later is started with --join"
+        ]
     faults = []
     if peer is not None and own.peer != peer and not (peer.is_wildcard and peer.port == own.port):
         faults.append(f"--peer is {peer}, but --members gives {name} as {own.peer}: both must be the same")
     if zone and own.zone not in {"", zone}:
         faults.append(f"--zone is {zone!r}, but --members gives {name} {own.zone!r}: write the same in both")
+    return faults
+
+
+def _joining(values: dict[str, Any]) -> list[str]:
+    """Makes the node the only member that it is told of: of a list that all nodes share, only its own entry counts."""
+    name, peer = values.get("name"), values.get("peer")
+    if name is None or peer is None:
+        return []
+    own = next((member for member in values.get("members", ()) if member.name == name), None)
+    if own is None or not peer.is_wildcard:
+        own = MemberAddress(name, peer.host, peer.port, own.zone if own is not None else "")
+    values["members"], faults = (own,), []
+    if own.peer.is_wildcard:
+        faults.append(
+            f"--peer is {peer}, which nobody can call: give that as --peer-listen, and here what others reach"
+        )
+    if values.get("new_cluster"):
+        faults.append("--join leads into a cluster that runs, and --new-cluster out of one: leave one of them out")
     return faults
 
 

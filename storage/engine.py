@@ -45,6 +45,10 @@ class Batch:
 CUT_SHORT_FACT = "log_cut_short"
 """The fact that says why commits are lost, UTF-8. Whoever has recovered them writes it empty."""
 
+MOVED_FACT = "members_changed"
+"""The fact that says that the cluster's members have changed. From the commit that writes it on, programs that take
+them for fixed refuse the folder."""
+
 
 class Damaged(msgspec.Struct, frozen=True):
     """Stands where a state should be whose checksum does not match. It is never to be taken for an absence."""
@@ -273,6 +277,11 @@ class Engine(Protocol):
         At most `limit` of them, those behind the (place, key) of `after`; at least one unless that is all. A damaged
         row is there with what can be read of it, if its key can be read and lies at its place; the scrub finds the
         others.
+        """
+
+    async def weigh(self, first: int, behind: int) -> tuple[int, int]:
+        """How many values that range of the key space holds, and their bytes with those of their keys; where they are
+        many, an estimate from the first of them.
         """
 
     async def purgeable(self, first: int, behind: int, ballot_max: int, expired_before_ms: int) -> list[bytes]:

@@ -17,6 +17,8 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import cast
 
+from msgspec.structs import replace
+
 from kvstore.cluster import tasks
 from kvstore.cluster.coordination.drive import Context, Drive, OnOutcome
 from kvstore.cluster.coordination.expiry import is_doubtful, is_expired, settle
@@ -27,7 +29,7 @@ from kvstore.cluster.coordination.writing.batch import Batch, batch_of_one, tell
 from kvstore.cluster.coordination.writing.forwarding import Forwarding
 from kvstore.cluster.coordination.writing.primary import Primary
 from kvstore.cluster.coordination.writing.weak_writing import WeakWriter
-from kvstore.cluster.levels import Level
+from kvstore.cluster.levels import Level, fitted
 from kvstore.cluster.membership.fitness import Bar, Fitness
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.protocol.changes import Change, Put, highest_seen
@@ -53,6 +55,7 @@ from kvstore.cluster.requests import (
     WriteRequest,
 )
 from kvstore.cluster.tasks import safely
+from kvstore.storage.keyspace import partition_of
 from kvstore.storage.record import Record
 
 TOGETHER_BYTES_MAX = 16 * 1024
@@ -162,7 +165,7 @@ class Coordinator:
         nobody is: too few of them seem able to take it."""
         alive = self._context.roster.writable(*kind)
         willing = [slot for slot in alive if slot not in refused_by] if refused_by else alive
-        if len(alive) >= needed and willing:
+        if willing and (len(alive) >= needed or len(alive) == len(kind[0])):  # N may have fallen since it was asked
             return willing[0]
         return Unavailable(needed, len(willing), self._topology().names(willing))
 
@@ -189,21 +192,28 @@ class Coordinator:
         """The same; on_outcome is called once, maybe before this returns."""
         topology = self._topology()
         slots = topology.replicas_of(request.key)
-        own = self._own_slot
-        if request.level is not Level.STRONG and request.needed == 1 and own in slots and self._is_readable(own):
+        own, votes = self._own_slot, topology.votes_of(request.key)
+        if topology.placement and (needed := fitted(request.level, topology.n, request.needed)) != request.needed:
+            request = replace(request, needed=needed)
+        may_be_alone = request.level is not Level.STRONG and request.needed == 1
+        if may_be_alone and own in slots and votes((own,)) and self._is_readable(own):
             state = self._replica.peek_committed(request.key)
             if state is not None:
                 on_outcome(Found(self.shown(state.record), 1, (topology.by_slot[own].name,)))
                 return
         alive = self._nearest_first(slots)
-        if len(alive) < request.needed:
-            on_outcome(Unavailable(request.needed, len(alive), topology.names(alive)))
+        if votes(alive) < request.needed:
+            on_outcome(Unavailable(request.needed, votes(alive), topology.names(alive)))
             return
+        if votes is not len:  # first those who count in both sets, last those who may not have the key yet
+            sets = topology.sets[partition_of(request.key, topology.partitions)]
+            alive = tuple(sorted(alive, key=lambda slot: [slot not in one for one in sets]))
         reading = _Reading(self, topology, request, slots, alive, on_outcome)
-        if request.level is Level.STRONG and request.needed == topology.majority == 2 and alive[0] == own:
+        are_two_enough = request.needed == topology.majority == 2 and len(alive) > 1 and votes(alive[:2]) >= 2
+        if request.level is Level.STRONG and are_two_enough and alive[0] == own:
             state = self._replica.vouched_for(request.key)
             if state is not None and not is_doubtful(self._context, state.record):
-                self._digest_reads.add(alive[1], request.key, state.record, reading)
+                self._digest_reads.add(alive[1], request.key, state.record, reading, topology.epoch)
                 return
         reading.start()
 
@@ -288,15 +298,18 @@ class _Reading:
     def start(self) -> None:
         """Begins a conversation of its own."""
         coordinator, topology, request, alive = self._coordinator, self._topology, self._request, self._alive
-        context, first = coordinator._context, alive[: request.needed]
+        context, key, needed, votes = coordinator._context, request.key, request.needed, topology.votes_of(request.key)
+        first = alive[:needed]
+        while votes(first) < needed:
+            first = alive[: len(first) + 1]
         self._read: StrongRead | WeakRead
         if request.level is Level.STRONG:
-            self._read = StrongRead(request.key, majority=topology.majority, needed=request.needed, first=first)
+            self._read = StrongRead(key, majority=topology.majority, needed=needed, first=first, votes=votes)
         else:
             at_once = alive if request.level is Level.EVENTUAL and coordinator._own_slot not in alive else first
-            self._read = WeakRead(request.key, needed=request.needed, first=at_once)
+            self._read = WeakRead(key, needed=needed, first=at_once, votes=votes)
         Drive(
-            context, self._request.key, self._read.run(), self._slots, self.deadline_s, self._ended, self._expired
+            context, key, self._read.run(), self._slots, self.deadline_s, self._ended, self._expired, topology
         ).start()
 
     def _ended(self, end: Agreed | Newest | NeedsSettling) -> None:

@@ -8,7 +8,7 @@ deadlines and the slow replicas of all conversations, instead of a timer for eac
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Iterator
 from functools import partial
 from random import Random
 from typing import Any
@@ -17,9 +17,10 @@ from kvstore.cluster.ballot_clock import BallotClock
 from kvstore.cluster.clock import Clock
 from kvstore.cluster.link.transport import Transport
 from kvstore.cluster.membership.fitness import Roster
+from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.protocol.changes import Change
-from kvstore.cluster.protocol.messages import Answer, Outcome, Read, Refused
-from kvstore.cluster.protocol.quorum import Quorum, Verdict
+from kvstore.cluster.protocol.messages import Answer, Outcome, Read, Refused, Request, UnderEpoch
+from kvstore.cluster.protocol.quorum import Quorum, Verdict, Votes, quorum_of
 from kvstore.cluster.protocol.steps import Answers, Ask, Pause, Propose, Step
 from kvstore.cluster.tasks import safely
 
@@ -39,6 +40,8 @@ class Watched:
     """What the sweeper looks after."""
 
     deadline_s = patience_s = float("inf")
+    epoch = float("inf")
+    """Under which it asks replicas, if it does."""
 
     def expire(self, now_s: float) -> None:
         """The deadline has passed. Who sets itself a later one is watched on."""
@@ -58,6 +61,9 @@ class Sweeper:
 
     def __len__(self) -> int:
         return len(self._watched)
+
+    def __iter__(self) -> Iterator[Watched]:
+        return iter(self._watched)
 
     def add(self, item: Watched) -> None:
         """From now on its `deadline_s` and `patience_s` are watched."""
@@ -103,6 +109,12 @@ class Context:
         self.sweeper = Sweeper(clock)
         self.submit: Submit = _nobody_proposes
         """Set once the coordinator is there."""
+        self.epoch = 0
+        """The one that this node is in."""
+
+    def under(self, epoch: float, request: Request) -> Request:
+        """The request as a conversation of that epoch has to send it: its frame will bear the node's."""
+        return request if epoch >= self.epoch else UnderEpoch(int(epoch), request)  # type: ignore[arg-type]
 
 
 def _nobody_proposes(key: bytes, change: Change, needed: int, deadline_s: float, on_outcome: object) -> None:
@@ -121,8 +133,16 @@ class Drive(Watched):
         deadline_s: float,
         on_end: Callable[[Any], None],
         on_expire: Callable[[], None],
+        topology: Topology | None = None,
+        votes: Votes | None = None,
     ) -> None:
-        """Exactly one is called: on_end with what the generator returns, or on_expire at the deadline."""
+        """Exactly one is called: on_end with what the generator returns, or on_expire at the deadline.
+
+        topology: under which it runs. votes: what replicas are counted with, unless as that says.
+        """
+        if topology is not None:
+            self.epoch, votes = topology.epoch, votes or topology.votes_of(key)
+        self._votes = votes or len
         self._context, self._key, self._steps, self._slots = context, key, steps, slots
         self.deadline_s, self._wait_s = deadline_s, PATIENCE_S
         self._on_end, self._on_expire = on_end, on_expire
@@ -179,8 +199,11 @@ class Drive(Watched):
         if not context.ballots.check_durable() and type(ask.request) is not Read:  # which bears no ballot
             context.ballots.when_durable(partial(self._ask, ask))
             return
+        if self.epoch < context.epoch - 1:  # nobody serves it any more
+            self.deadline_s = context.clock.monotonic_s()
+            return
         slots = ask.slots or self._slots
-        self._round = round_ = _Round(self, ask, len(slots))
+        self._round = round_ = _Round(self, ask, quorum_of(ask.needed, slots, self._votes))
         if ask.hedge or ask.linger:
             self.patience_s = context.clock.monotonic_s() + self._wait_s
         for slot in slots:
@@ -188,7 +211,7 @@ class Drive(Watched):
             if slot == ask.value_from:
                 assert type(request) is Read
                 request = Read(request.key, value=True)
-            context.transport.send(slot, request, round_.on_answer)
+            context.transport.send(slot, context.under(self.epoch, request), round_.on_answer)
 
     def _pause(self, pause: Pause) -> None:
         longest = min(BACKOFF_S_MIN * 2.0**pause.attempt, BACKOFF_S_MAX)
@@ -207,10 +230,10 @@ class Drive(Watched):
 class _Round:
     """The answers to one Ask."""
 
-    def __init__(self, drive: Drive, ask: Ask, asked: int) -> None:
+    def __init__(self, drive: Drive, ask: Ask, quorum: Quorum) -> None:
         self.drive, self.ask = drive, ask
         self.grant, self.grants = ask.request.grant, ask.grants
-        self.quorum = Quorum(ask.needed, asked)
+        self.quorum = quorum
         self.answers: Answers = []
 
     def on_answer(self, slot: int, answer: Answer) -> None:
@@ -221,7 +244,7 @@ class _Round:
             return
         self.answers.append((slot, answer))
         is_granted = type(answer) is self.grant if self.grants is None else self.grants(answer)
-        verdict = self.quorum.add(is_granted)
+        verdict = self.quorum.add(is_granted, slot)
         if verdict is Verdict.PENDING:
             return
         waits = self.ask.linger if verdict is Verdict.ACHIEVED else self.ask.hear_out

@@ -31,9 +31,11 @@ from kvstore.cluster.link.frames import (
     size_of,
 )
 from kvstore.cluster.link.handshake import (
+    ANYBODY,
     HANDSHAKE_S_MAX,
     HTTP_METHODS,
     NONCE_BYTES,
+    WRONG_SECRET,
     Hello,
     Identity,
     Proof,
@@ -47,8 +49,8 @@ from kvstore.cluster.link.handshake import (
     mismatch,
     prove,
 )
-from kvstore.cluster.membership.topology import Member, encode_topology
-from kvstore.cluster.protocol.messages import Answer, Lost, Reply, Request, Unfit, WrongEpoch, has_more, is_harmless
+from kvstore.cluster.membership.topology import Member, Topology, encode_topology
+from kvstore.cluster.protocol.messages import Answer, Lost, Reply, Request, WrongEpoch, has_more
 from kvstore.cluster.tasks import safely
 
 IN_FLIGHT_MAX = 20_000
@@ -119,13 +121,18 @@ class Dialler:
         if connection is None or not connection.take(request, on_answer, encoded):
             asyncio.get_running_loop().call_soon(on_answer, self.peer.slot, LOST_UNSENT)
 
+    def flush(self) -> None:
+        """Sends what is queued, under the epoch in which it was."""
+        if self._connection is not None:
+            self._connection.outbox.flush()
+
     def dial_now(self) -> None:
         """The peer was just heard: don't wait out the pause before the next attempt."""
         self._wake.set()
 
     def meet(self, identity: Identity) -> None:
         """This is who answers there now: a connection to whoever did before leads nowhere any more."""
-        if self._connection is not None and self._connection.identity != identity:
+        if self._connection is not None and not identity.is_of(self._connection.identity):
             self._connection.fail("its process has ended, and another one has taken its place")
         self.dial_now()
 
@@ -215,7 +222,8 @@ class _Outgoing(FramedConnection):
         """Who is at the other end, once that is proved."""
         self._next = 0
         self._in_flight: dict[int, OnAnswer] = {}
-        self._outbox: Outbox[Request | Raw] = Outbox(self._send)
+        self.outbox: Outbox[Request | Raw] = Outbox(self._send)
+        self._told: Topology | None = None
         self._hello: Hello | None = None
         self.is_ready = False
         self.heard_s = self._home.clock.monotonic_s()
@@ -243,6 +251,8 @@ class _Outgoing(FramedConnection):
         replies = decode_replies(frame)
         self._home.on_replies(slot, replies.boot, replies.commit_sequence)
         for number, reply in replies.items:
+            if type(reply) is WrongEpoch:
+                self._home.hear_of(reply.topology)
             on_answer = self._in_flight.get(number) if has_more(reply) else self._in_flight.pop(number, None)
             if on_answer is not None:
                 safely(on_answer, slot, reply)
@@ -252,6 +262,8 @@ class _Outgoing(FramedConnection):
         assert hello is not None
         if isinstance(greeting, Rejected):
             dialler.refusal = greeting.reason
+            if self.identity is not None:
+                self._home.hear_of(greeting.topology)
             raise ProtocolError(f"it refused: {greeting.reason}")
         if isinstance(greeting, Ready) and self.identity is not None:
             self._begin(self.identity)
@@ -263,14 +275,17 @@ class _Outgoing(FramedConnection):
         if reason is None and greeting.identity.name != dialler.peer.name:
             reason = f"{dialler.peer.name} was dialled, but {greeting.identity.name} answered"
         if reason is None and not is_proof(greeting.proof, self._home.secret, "listener", *said):
-            reason = "it does not know the cluster secret; give all nodes the same --cluster-secret-file"
+            reason = WRONG_SECRET
         if reason is not None:
             raise ProtocolError(reason)
         self.identity = greeting.identity  # it has proved the secret: from here on its Ready counts
         if self._only_asks:
             self.ready.set_result(None)
         else:
-            self.send_frame(encode_greeting(Proof(prove(self._home.secret, "dialler", *said))))
+            self.frame_bytes_max, topology = FRAME_BYTES_MAX, self._home.topology()
+            own = topology.by_name.get(hello.identity.name)
+            peer = None if own is None else (own.peer_host, own.peer_port)
+            self.send_frame(encode_greeting(Proof(prove(self._home.secret, "dialler", *said), topology.epoch, peer)))
 
     def _begin(self, identity: Identity) -> None:
         """The other side has let this one in."""
@@ -279,7 +294,6 @@ class _Outgoing(FramedConnection):
         if reason is not None:
             raise ProtocolError(reason)
         dialler.refusal = ""
-        self.frame_bytes_max = FRAME_BYTES_MAX
         self.is_ready = True
         self.ready.set_result(None)
         dialler._on_heard(dialler.peer.slot)
@@ -291,16 +305,18 @@ class _Outgoing(FramedConnection):
         self._next += 1
         self._in_flight[self._next] = on_answer
         if encoded is None:
-            self._outbox.put(self._next, request, size_of(request))
+            self.outbox.put(self._next, request, size_of(request))
         else:
-            self._outbox.put(self._next, encoded, len(encoded))
+            self.outbox.put(self._next, encoded, len(encoded))
         return True
 
     def _send(self, items: list[tuple[int, Request | Raw]]) -> None:
         sent_ms = int(self._home.clock.monotonic_s() * 1000)
         topology = self._home.topology()
         requests = cast("list[tuple[int, Request]]", items)  # they are, some as bytes already
-        self.send_frame(encode(Requests(topology.epoch, topology.fingerprint, sent_ms, requests)))
+        news = encode_topology(topology) if topology is not self._told and topology.is_changed else b""
+        self._told = topology
+        self.send_frame(encode(Requests(topology.epoch, topology.fingerprint, sent_ms, requests, news)))
 
     def fail(self, reason: str) -> None:
         if not self.ready.done():
@@ -323,7 +339,7 @@ class _Outgoing(FramedConnection):
 class Listener:
     """Accepts the connections of peers."""
 
-    def __init__(self, home: Home, on_hello: Callable[[Identity, Decided], None]) -> None:
+    def __init__(self, home: Home, on_hello: Callable[[Identity, Proof, Decided], None]) -> None:
         """on_hello decides, now or later, on a peer that proved the secret."""
         self._home, self._on_hello = home, on_hello
         self._connections: set[_Incoming] = set()
@@ -405,19 +421,7 @@ class _Incoming(FramedConnection):
             return
         requests = decode_requests(frame)
         self._heard_s = self._home.clock.monotonic_s()
-        topology = self._home.topology()
-        if (requests.epoch, requests.fingerprint) != (topology.epoch, topology.fingerprint):
-            refusal = WrongEpoch(topology.epoch, encode_topology(topology))
-            for number, _ in requests.items:
-                self.respond(number, refusal)
-            return
-        age_ms = self._age_ms(requests.sent_ms)
-        reason = self._home.why_refuse(self._peer)
-        for number, request in requests.items:
-            if reason is not None and not is_harmless(request):
-                self.respond(number, Unfit(reason))
-            else:
-                safely(self._home.on_request, request, age_ms, self.respond, number)
+        self._home.hand_on(requests, self._peer, self._age_ms(requests.sent_ms), self.respond)
 
     def _age_ms(self, sent_ms: int) -> int:
         """How much longer this frame took than the fastest one.
@@ -440,7 +444,7 @@ class _Incoming(FramedConnection):
             reason = mismatch(mine, greeting.identity)
             if reason is None and greeting.dialled != mine.name:
                 reason = f"it dialled {greeting.dialled}, but this is {mine.name}"
-            if reason is not None:
+            if reason is not None and greeting.dialled != ANYBODY:
                 raise ProtocolError(reason)
             self._hello, self._mine = greeting, mine
             self._nonce = home.random.randbytes(NONCE_BYTES)
@@ -455,13 +459,22 @@ class _Incoming(FramedConnection):
         if not is_proof(greeting.proof, self._home.secret, "dialler", hello, mine, self._nonce):
             raise ProtocolError("wrong cluster secret; give all nodes the same --cluster-secret-file")
         self._mine = None  # until it is answered it has no more to say
-        self._listener._on_hello(hello.identity, partial(self._decided, hello.identity))
+        who = hello.identity
+        if hello.dialled != ANYBODY:
+            self._listener._on_hello(who, greeting, partial(self._decided, who))
+            return
+        candidate = None if greeting.peer is None else Member(who.name, -1, *greeting.peer, who.zone)
+        reason = self._home.on_knock(who.cluster_id, candidate)
+        topology = b"" if reason else encode_topology(self._home.topology())
+        self.send_frame(encode_greeting(Rejected(reason or "it has only knocked", topology)))
+        self.close()
 
     def _decided(self, identity: Identity, reason: str | None) -> None:
         if self.transport is None or self.transport.is_closing():
             return
         if reason is not None:
-            self.fail(reason)
+            topology = self._home.topology()  # it may have been removed, and not know
+            self.fail(reason, encode_topology(topology) if topology.is_changed else b"")
             return
         self._identity = identity
         self._listener._strangers.pop(self, None)
@@ -473,7 +486,9 @@ class _Incoming(FramedConnection):
 
     def is_of_another(self, identity: Identity) -> bool:
         """Whether another process of the same name is at the other end."""
-        return self._identity is not None and self._identity.name == identity.name and self._identity != identity
+        return (
+            self._identity is not None and self._identity.name == identity.name and not identity.is_of(self._identity)
+        )
 
     def _watch_silence(self) -> None:
         """Closes the connection when nothing came for too long; looks again when that could be so."""
@@ -495,12 +510,12 @@ class _Incoming(FramedConnection):
             self.fail("it does not read its replies")
             self.transport.abort()  # not close(): that would keep the unread replies until it reads them
 
-    def fail(self, reason: str) -> None:
+    def fail(self, reason: str, topology: bytes = b"") -> None:
         address = self.transport.get_extra_info("peername") if self.transport else None
         self._listener.log_closed(self._peer, address, reason)
         self._listener._strangers.pop(self, None)
         if not self._is_ready:
-            self.send_frame(encode_greeting(Rejected(reason)))
+            self.send_frame(encode_greeting(Rejected(reason, topology)))
         self.close()
 
     def close(self) -> None:

@@ -18,7 +18,7 @@ import msgspec
 
 from kvstore.cluster.clock import Clock
 from kvstore.cluster.link.handshake import Identity
-from kvstore.cluster.membership.topology import Topology
+from kvstore.cluster.membership.topology import Member, Topology, decode_topology, encode_topology
 from kvstore.cluster.protocol.changes import Merge
 from kvstore.cluster.protocol.messages import (
     Accept,
@@ -34,9 +34,15 @@ from kvstore.cluster.protocol.messages import (
     Respond,
     Scanned,
     Settled,
+    UnderEpoch,
+    Unfit,
     WrongEpoch,
+    is_harmless,
+    may_be_behind,
 )
+from kvstore.cluster.protocol.moving_messages import Fetched
 from kvstore.cluster.replica.replica import SCAN_VALUE_BYTES_MAX
+from kvstore.cluster.tasks import safely
 
 FRAME_BYTES_MAX = 64 * 1024 * 1024
 """A longer frame ends the connection. Frames are cut at FRAME_BYTES_SOFT, so only a message of its own is long:
@@ -66,6 +72,8 @@ class Requests(msgspec.Struct, frozen=True, array_like=True):
     """Of the topology: two of one epoch that differ must not vote together."""
     sent_ms: int
     items: list[tuple[int, Request]]
+    topology: bytes = b""
+    """In a connection's first frame of each epoch after the first: so nobody is asked under one unknown to him."""
 
 
 class Replies(msgspec.Struct, frozen=True, array_like=True):
@@ -111,6 +119,8 @@ _EXTRA_BYTES: dict[type, Callable[[Any], int]] = {
     Forwarded: lambda forwarded: _value_bytes(forwarded.outcome) if type(forwarded.outcome) is Settled else 0,
     Scanned: lambda _: SCAN_VALUE_BYTES_MAX,
     WrongEpoch: lambda refusal: len(refusal.topology),
+    UnderEpoch: lambda late: size_of(late.request),
+    Fetched: lambda fetched: len(fetched.states),
 }
 """What a message takes beyond the usual, by its type."""
 
@@ -134,6 +144,34 @@ class Home:
     """This node's boot and commit sequence, which its replies bear."""
     on_replies: Callable[[int, int, int], None]
     """(slot, boot, commit sequence) of a peer, before the replies of its frame are handed on."""
+    learn: Callable[[Topology], None] = lambda topology: None
+    """Is told of a peer's topology, which may be newer."""
+    on_knock: Callable[[str, Member | None], str | None] = lambda cluster, candidate: "nobody is admitted here"
+    """(id or name of the cluster that it looks for, who it is if it wants to be admitted) of a node that knocks and
+    has proved the secret; gives the reason not to tell it the topology, or None."""
+
+    def hear_of(self, topology: bytes) -> None:
+        """What a peer has sent of its topology; mostly nothing."""
+        if topology:
+            safely(self.learn, decode_topology(topology))
+
+    def hand_on(self, requests: Requests, peer: str, age_ms: int, respond: Respond) -> None:
+        """Has the requests of a frame handled; who is too far behind is refused, and given the newer topology."""
+        self.hear_of(requests.topology)
+        reason, is_told = self.why_refuse(peer), False
+        for number, request in requests.items:
+            topology = self.topology()
+            if requests.epoch == topology.epoch:
+                is_served = requests.fingerprint == topology.fingerprint
+            else:
+                is_served = topology.serves(requests.epoch) and may_be_behind(request)
+            if not is_served:
+                respond(number, WrongEpoch(topology.epoch, b"" if is_told else encode_topology(topology)))
+                is_told = True
+            elif reason is not None and not is_harmless(request):
+                respond(number, Unfit(reason))
+            else:
+                safely(self.on_request, request, age_ms, respond, number)
 
 
 class FramedConnection(asyncio.Protocol):

@@ -22,8 +22,13 @@ from hashlib import sha256
 
 import msgspec
 
-PROTOCOL_VERSION = 4
-"""Nodes of another version are refused."""
+from kvstore.cluster.protocol.messages import FIXED_PROTOCOL, MOVING_PROTOCOL
+
+PROTOCOL_VERSION = FIXED_PROTOCOL
+"""What a node says of itself until members have changed; then MOVING_PROTOCOL, which older nodes refuse."""
+ANYBODY = ""
+"""Is dialled by who only knocks: see knocking.py."""
+WRONG_SECRET = "it does not know the cluster secret; give all nodes the same --cluster-secret-file"
 NONCE_BYTES = 16
 HANDSHAKE_S_MAX = 5.0
 """A connection that has not finished by then is closed."""
@@ -38,12 +43,17 @@ class Identity(msgspec.Struct, frozen=True, array_like=True):
 
     protocol: int
     cluster_id: str
+    """Of a node that has never belonged to any, the name of the cluster that it looks for."""
     name: str
     incarnation: str
     """Of its folder and, behind a dot, of this run of its process: in one field, for older nodes have no other."""
     zone: str
     http: str
     """host:port where applications reach it."""
+
+    def is_of(self, other: Identity | str | None) -> bool:
+        """Whether that is the same process: protocol and zone change while it runs."""
+        return isinstance(other, Identity) and (other.name, other.incarnation) == (self.name, self.incarnation)
 
     @property
     def folder(self) -> str:
@@ -72,6 +82,9 @@ class Proof(msgspec.Struct, frozen=True, array_like=True, tag=3):
     """The dialler's second word."""
 
     proof: bytes
+    epoch: int = 0
+    peer: tuple[str, int] | None = None
+    """Where it is reached: a listener that is behind, and does not know it yet, can ask there for that epoch."""
 
 
 class Ready(msgspec.Struct, frozen=True, array_like=True, tag=4):
@@ -82,6 +95,8 @@ class Rejected(msgspec.Struct, frozen=True, array_like=True, tag=5):
     """No, and why."""
 
     reason: str
+    topology: bytes = b""
+    """For one that has proved the secret."""
 
 
 Greeting = Hello | Welcome | Proof | Ready | Rejected
@@ -121,23 +136,25 @@ def why_turned_away(name: str, address: str, caller: Identity, found: Identity |
 
     found: who answers at the address at which the members know that one, or why nobody does.
     """
-    if found == caller:
+    if caller.is_of(found):
         return None
     there = f"nobody answers there ({found})" if isinstance(found, str) else "another process answers there"
     return (
         f"{name} is the node at {address}, and {there}: this one works on a copy of its folder, or has moved. It takes "
-        "part in nothing here. To make a cluster of its own of copies, start each of them with --new-cluster"
+        "part in nothing here. To make a cluster of its own of copies, start each of them with "
+        "--new-cluster; for a node that has moved there is `kvstore cluster address`"
     )
 
 
 def mismatch(mine: Identity, theirs: Identity) -> str | None:
     """Why two nodes can't talk, in words for a log; None when they can."""
-    if theirs.protocol != mine.protocol:
+    if theirs.protocol not in (FIXED_PROTOCOL, MOVING_PROTOCOL):
         return f"it speaks protocol {theirs.protocol}, this node {mine.protocol}; run the same version on both"
     if theirs.cluster_id != mine.cluster_id:
         return (
             "it belongs to another cluster; compare --cluster-name, --members, --replicas, --partitions and "
-            "--new-cluster of both, or the data folder is from another cluster"
+            "--new-cluster of both, or the data folder is from another cluster; a node that comes later is started with "
+            "--join"
         )
     if theirs.name == mine.name:
         return f"it has this node's own name {mine.name!r}; two processes run as one member"

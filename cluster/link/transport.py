@@ -8,11 +8,13 @@ from typing import Protocol
 import structlog
 from msgspec import Raw
 
-from kvstore.cluster.link.connections import Decided, Dialler, Listener, OnAnswer
+from kvstore.cluster.link.connections import LOST_UNSENT, Decided, Dialler, Listener, OnAnswer
 from kvstore.cluster.link.frames import Home, encode
-from kvstore.cluster.link.handshake import Identity, why_turned_away
+from kvstore.cluster.link.handshake import Identity, Proof, why_turned_away
+from kvstore.cluster.link.knocking import knock
 from kvstore.cluster.membership.failure_detector import HEARTBEAT_INTERVAL_S, FailureDetector
-from kvstore.cluster.protocol.messages import AcceptMany, Answer, Lost, Request
+from kvstore.cluster.membership.topology import Topology
+from kvstore.cluster.protocol.messages import MOVING_PROTOCOL, AcceptMany, Answer, Lost, Request
 from kvstore.cluster.tasks import Tasks, settle
 
 KEPT_BYTES_MAX = 128 * 1024
@@ -53,6 +55,7 @@ class PeerTransport:
     def __init__(self, home: Home, tasks: Tasks) -> None:
         self.home, self._clock, self._tasks = home, home.clock, tasks
         self._diallers: dict[int, Dialler] = {}
+        self._dialling: dict[int, asyncio.Task[None]] = {}
         self.detector = FailureDetector()
         self.identities: dict[int, Identity] = {}
         """Who answered last at each peer's address, by slot, of those that let this node in or were let in."""
@@ -65,12 +68,28 @@ class PeerTransport:
         """Listens and begins to dial. Raises OSError when the address can't be had."""
         self.slot, self._alive = slot, {slot}
         await self._listener.start(host, port)
-        for peer in self.home.topology().members:
-            if peer.slot != slot:
-                dialler = Dialler(peer, self.home, on_heard=self._on_heard, on_up=self._on_up, on_down=self._on_down)
-                self._diallers[peer.slot] = dialler
-                self._tasks.spawn(dialler.run(), f"dial {peer.name}")
+        self.meet(self.home.topology())
         self._tasks.spawn(self._look_around_for_ever(), "look who is alive")
+
+    def meet(self, topology: Topology) -> None:
+        """Dials the members of the topology that is about to be this node's, and no others; none if it is no member.
+
+        A member with a new address keeps the connection that it has, until it stops to move there.
+        """
+        peers = topology.by_slot if self.slot in topology.by_slot else {}
+        for slot, dialler in list(self._diallers.items()):
+            dialler.flush()
+            if slot not in peers:
+                del self._diallers[slot]
+                self._dialling.pop(slot).cancel()
+                self._alive.discard(slot)
+            elif dialler.peer != peers[slot] or dialler.refusal:
+                dialler.peer = peers[slot]
+                dialler.dial_now()
+        for slot in peers.keys() - self._diallers.keys() - {self.slot}:
+            dialler = Dialler(peers[slot], self.home, on_heard=self._on_heard, on_up=self._on_up, on_down=self._on_down)
+            self._diallers[slot] = dialler
+            self._dialling[slot] = self._tasks.spawn(dialler.run(), f"dial {dialler.peer.name}")
 
     async def _look_around_for_ever(self) -> None:
         pause_s = HEARTBEAT_INTERVAL_S / 2
@@ -89,6 +108,8 @@ class PeerTransport:
         """See Transport."""
         if slot == self.slot:
             self.home.on_request(request, 0, on_answer, slot)
+        elif slot not in self._diallers:  # it has left, or this node has
+            asyncio.get_running_loop().call_soon(on_answer, slot, LOST_UNSENT)
         elif type(request) is AcceptMany:
             self._diallers[slot].send(request, on_answer, self._encoded(request))
         else:
@@ -115,7 +136,7 @@ class PeerTransport:
 
     def is_connected(self, slot: int) -> bool:
         """Whether there is a connection to that node, silent or not."""
-        return slot == self.slot or self._diallers[slot].is_up
+        return slot == self.slot or (slot in self._diallers and self._diallers[slot].is_up)
 
     def _on_heard(self, slot: int) -> None:
         self.detector.heard(slot, self._clock.monotonic_s())
@@ -134,19 +155,31 @@ class PeerTransport:
                 by_reason.setdefault(dialler.refusal, []).append(dialler.peer.name)
         return by_reason
 
-    def _on_hello(self, identity: Identity, decided: Decided) -> None:
+    def _on_hello(self, identity: Identity, proof: Proof, decided: Decided) -> None:
         """A peer proved the secret on a connection that it dialled; whether it is who it says it is, is to be seen."""
+        if proof.peer is not None and proof.epoch > max(self.home.topology().epoch, 1):
+            self._tasks.spawn(self._catch_up(identity, proof.peer, decided), f"ask {identity.name} for its topology")
+        else:
+            self._decide(identity, decided)
+
+    async def _catch_up(self, identity: Identity, peer: tuple[str, int], decided: Decided) -> None:
+        told = await knock(*peer, self.home.identity(), self.home.secret)
+        if isinstance(told, Topology):
+            self.home.learn(told)
+        self._decide(identity, decided)
+
+    def _decide(self, identity: Identity, decided: Decided) -> None:
         dialler = next((one for one in self._diallers.values() if one.peer.name == identity.name), None)
         if dialler is None:
             decided(f"{identity.name} is no member of this cluster")
-        elif self.identities.get(dialler.peer.slot) == identity:
+        elif identity.is_of(self.identities.get(dialler.peer.slot)):
             decided(self._let_in(dialler, identity))
         else:
             self._tasks.spawn(self._look_who_it_is(dialler, identity, decided), f"look who {identity.name} is")
 
     async def _look_who_it_is(self, dialler: Dialler, identity: Identity, decided: Decided) -> None:
         peer, found = dialler.peer, await dialler.who_answers()
-        reason = why_turned_away(peer.name, f"{peer.peer_host}:{peer.peer_port}", identity, found)
+        reason = why_turned_away(peer.name, peer.peer, identity, found)
         decided(reason or self._let_in(dialler, identity))
 
     def _let_in(self, dialler: Dialler, identity: Identity) -> str | None:
@@ -157,7 +190,8 @@ class PeerTransport:
         return reason
 
     def _on_up(self, slot: int, identity: Identity) -> str | None:
-        reason = self.home.admit(identity.name, identity.zone)
+        is_changed = identity.protocol >= MOVING_PROTOCOL  # its zone may be a new one; its topology will say so
+        reason = None if is_changed else self.home.admit(identity.name, identity.zone)
         if reason is not None:
             return reason
         self.identities[slot] = identity

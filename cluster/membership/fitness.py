@@ -9,6 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from enum import IntFlag
 
+from kvstore.cluster.protocol.messages import MOVING_PROTOCOL
+
 
 class Bar(IntFlag):
     """What stands against a node."""
@@ -104,6 +106,12 @@ class Roster:
         self._unwritable: set[int] = set()
         self.bars: dict[int, Bar] = {}
         """What each peer last said of itself, by slot."""
+        self.protocols = {own_slot: MOVING_PROTOCOL}
+        """The highest that each has said that it speaks, by slot."""
+
+    def can_move(self, slot: int) -> bool:
+        """Whether the node seems alive, and understands what is said about members that change."""
+        return self.protocols.get(slot, 0) >= MOVING_PROTOCOL and self._is_alive(slot)
 
     def told(self, slot: int, bars: int) -> None:
         """A peer has said what stands against it."""

@@ -15,7 +15,7 @@ from collections.abc import Callable, Mapping
 
 from msgspec import structs
 
-from kvstore.cluster.membership.topology import Topology, cluster_id_of
+from kvstore.cluster.membership.topology import Former, Topology, cluster_id_of
 
 FORMING = 0
 """The epoch before the first."""
@@ -39,6 +39,10 @@ class Membership:
         """The members that have not yet said where they stand."""
         return sorted(self._unheard)
 
+    def enter(self, topology: Topology) -> None:
+        """From now on it is this one, which a change has made."""
+        self.topology, self._unheard, self.is_formed = topology, set(), True
+
     def admit(self, name: str, zone: str) -> str | None:
         """A peer has introduced itself and proved the secret. Gives the reason to refuse it, or None."""
         member = self.topology.by_name.get(name)
@@ -46,10 +50,10 @@ class Membership:
             return f"{name} is no member of this cluster; compare --members of both"
         if name in self._unheard:
             self._learn(name, zone)
-        elif member.zone != zone:
+        elif member.zone != zone and not self.topology.is_changed:
             return (
                 f"{name} says it stands in zone {zone!r}, this node knows it in {member.zone!r}; give every node its "
-                "--zone or none, and start a node that moved with a new folder and name"
+                "--zone or none, and move a node with `kvstore cluster zone`"
             )
         return None
 
@@ -103,8 +107,13 @@ def founded(known: Topology, cluster_name: str, told: Addresses, replicas: int) 
         if member.name in told
     )
     topology = Topology(cluster_id, 1, members, replicas, known.partitions)
-    sets = zip(known.replica_slots, topology.replica_slots, strict=True)
-    if replicas != known.replicas or any(not set(now) <= set(before) for before, now in sets):
+    n, copied = min(known.n, len(members)), topology.by_slot
+    if known.is_changed:  # a later epoch than the one that a new folder forms from the same settings
+        homes = tuple(tuple(slot for slot in slots if slot in copied) for slots in known.homes)
+        gone = (Former(one.name, one.slot, True) for one in known.members if one.slot not in copied)
+        topology = structs.replace(topology, epoch=known.epoch + 1, placement=homes, former=(*known.former, *gone))
+    sets = zip(known.homes, topology.homes, strict=True)
+    if replicas != known.replicas or any(len(now) < n or not set(now) <= set(before) for before, now in sets):
         raise ValueError(
             "keys would have to be on other nodes than those that hold them: copy the folders of all members "
             f"({names}), and start them with --replicas {known.replicas}"

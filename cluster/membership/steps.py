@@ -75,3 +75,14 @@ class Balance(_Step, frozen=True):
 
 
 Step = Join | Leave | Replace | Address | Zone | Replicas | Balance
+
+
+def with_step(staged: tuple[Step, ...], step: Step) -> tuple[Step, ...]:
+    """The steps and one more, which takes the place of an earlier one that sets the same thing."""
+    return tuple({_subject(one): one for one in (*staged, step)}.values())
+
+
+def _subject(step: Step) -> object:
+    if isinstance(step, Address | Zone):
+        return type(step), step.name
+    return Replicas if isinstance(step, Replicas) else step

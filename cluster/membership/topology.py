@@ -31,6 +31,11 @@ class Member(msgspec.Struct, frozen=True):
     peer_port: int
     zone: str = ""
 
+    @property
+    def peer(self) -> str:
+        """HOST:PORT."""
+        return f"[{self.peer_host}]:{self.peer_port}" if ":" in self.peer_host else f"{self.peer_host}:{self.peer_port}"
+
 
 class Former(msgspec.Struct, frozen=True):
     """A node that was a member. Its name may be given again, its slot never."""
@@ -43,6 +48,8 @@ class Former(msgspec.Struct, frozen=True):
 
 Placement = tuple[tuple[int, ...], ...]
 """The slots that hold each partition, in order of preference."""
+Voters = tuple[tuple[int, ...], Votes]
+"""Slots in ascending order, for whom they prefer is one to those who vote; and what they are counted with."""
 
 
 class Phase(StrEnum):
@@ -81,6 +88,10 @@ class Move(msgspec.Struct, frozen=True, omit_defaults=True):
     """Those who leave and were dead when it was committed: nobody waits for them."""
     is_forced: bool = False
     """A lost majority is given up: there is no way back."""
+    partitions: int = 0
+    keys_copied: int = 0
+    bytes_copied: int = 0
+    """What it has moved, for people to look at afterwards."""
 
     @property
     def may_abort(self) -> bool:
@@ -104,6 +115,11 @@ class Topology(msgspec.Struct, frozen=True, dict=True, omit_defaults=True):
     """Empty where it is that of rendezvous hashing, as it is at first."""
     last_move: Move | None = None
     former: tuple[Former, ...] = ()
+
+    @property
+    def is_changed(self) -> bool:
+        """Whether a change was ever committed: from then on nodes and folders are of version 5."""
+        return bool(self.placement)
 
     @cached_property
     def move(self) -> Move | None:
@@ -179,17 +195,25 @@ class Topology(msgspec.Struct, frozen=True, dict=True, omit_defaults=True):
         )
 
     @cached_property
-    def _voters(self) -> tuple[tuple[int, ...], ...]:
-        return tuple(tuple(sorted(slots)) for slots in self.replica_slots)
+    def _voters(self) -> tuple[Voters, ...]:
+        return tuple((tuple(sorted(slots)), votes) for slots, votes in zip(self.replica_slots, self.votes, strict=True))
 
     @cached_property
     def fingerprint(self) -> int:
         """32 bits that differ, all but surely, where anything in two topologies of one epoch differs."""
         return crc32(encode_topology(self))
 
+    @cached_property
+    def _names(self) -> dict[int, str]:
+        return {one.slot: one.name for one in self.former} | {one.slot: one.name for one in self.members}
+
+    def name_of(self, slot: int) -> str:
+        """The name of who is, or was, in that slot."""
+        return self._names.get(slot) or f"slot {slot}"
+
     def names(self, slots: Iterable[int]) -> tuple[str, ...]:
         """The names of the members in these slots, in order."""
-        return tuple(sorted([self.by_slot[slot].name for slot in slots]))
+        return tuple(sorted(map(self._names.__getitem__, slots)))
 
     def replicas_of(self, key: bytes) -> tuple[int, ...]:
         """The slots that hold the key, in order of preference."""
@@ -201,7 +225,11 @@ class Topology(msgspec.Struct, frozen=True, dict=True, omit_defaults=True):
 
     def serves(self, epoch: int) -> bool:
         """Whether a request that runs under that epoch is served."""
-        return self.epoch - 1 <= epoch <= self.epoch
+        return epoch == self.epoch or (self.is_changed and epoch == self.epoch - 1)
+
+    def is_passing(self, slot: int) -> bool:
+        """Whether that node may be gone soon, and nobody would wait for what it alone has."""
+        return slot not in self.by_slot or slot in self.leaving or slot not in self.electorate
 
     def keeps(self, slot: int, partition: int) -> bool:
         """Whether that node may be asked about the partition by a request that is served."""
@@ -219,8 +247,8 @@ class Topology(msgspec.Struct, frozen=True, dict=True, omit_defaults=True):
         replica_slots = self.replica_slots
         return [replica_slots[partition] for partition in slices_of(keys, self.partitions)]
 
-    def voters_of_each(self, keys: Iterable[bytes]) -> list[tuple[int, ...]]:
-        """replicas_of_each() in ascending order: whom they prefer is one to those who vote."""
+    def voters_of_each(self, keys: Iterable[bytes]) -> list[Voters]:
+        """Who votes on each of these keys."""
         voters = self._voters
         return [voters[partition] for partition in slices_of(keys, self.partitions)]
 

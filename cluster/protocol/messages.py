@@ -1,7 +1,7 @@
 """What nodes say to one another. Each request names the reply that grants it.
 
 Encoded as msgpack arrays (msgspec), many to a frame (cluster/link/frames.py). The epoch of the topology that
-the sender acts under stands once in each frame and holds for every message in it.
+the sender acts under stands once in each frame and holds for every message in it but an UnderEpoch.
 """
 
 from __future__ import annotations
@@ -13,12 +13,16 @@ import msgspec
 
 from kvstore.cluster.protocol.changes import Change, Put, Settle
 from kvstore.cluster.protocol.lock_messages import LockReply, LockRequest
-from kvstore.cluster.protocol.repair_messages import RepairReply, RepairRequest
+from kvstore.cluster.protocol.moving_messages import MovingReply, MovingRequest
+from kvstore.cluster.protocol.repair_messages import Inventory, RaisePromise, RepairReply, RepairRequest
 from kvstore.cluster.requests import Conflict, Overloaded, Unavailable, Unknown, Written
 from kvstore.storage.ballot import NONE, Ballot
 from kvstore.storage.engine import ScanEntry
 from kvstore.storage.record import Record
 
+FIXED_PROTOCOL, MOVING_PROTOCOL = 4, 5
+"""Versions of all this: with fixed members, and with members that change. The second only adds messages, and fields at
+the end of others, which nodes of the first pass over; its messages go to nobody who has not said that he speaks it."""
 KEY_BYTES_MAX = 1_024
 """Applications and peers are held to it. A key stands in the request line, three characters a byte when escaped: two
 of them fit aiohttp's 8,190."""
@@ -172,6 +176,8 @@ class Alive(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=29):
     may forget that it was asked, and its word that it remembers nothing is no answer yet."""
     recall: int = 0
     """How well this node remembers it: Recall, of repair/amnesia/verification.py."""
+    protocol: int = FIXED_PROTOCOL
+    """The highest that this node speaks."""
 
 
 # -- requests --------------------------------------------------------------------------------------------------
@@ -270,6 +276,22 @@ class Heartbeat(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=10):
     """Of the folder that it works on."""
     boot: int = 0
     """Drawn anew at each start: tells one run of its process from another (membership/peer_memory.py)."""
+    protocol: int = FIXED_PROTOCOL
+
+
+class UnderEpoch(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=50):
+    """A request of a conversation that runs under this epoch, whichever its node has entered since."""
+
+    grant: ClassVar[type] = object
+    epoch: int
+    request: Read | DigestRead | Prepare | PrepareMany | Accept | AcceptMany | Scan | RepairRequest
+
+
+class OnTopology(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=51):
+    """A request to the register of the topology (cluster/moving/register.py); its key is the epoch."""
+
+    grant: ClassVar[type] = object
+    request: Read | Prepare | Accept
 
 
 Request = (
@@ -285,6 +307,9 @@ Request = (
     | Heartbeat
     | RepairRequest
     | LockRequest
+    | UnderEpoch
+    | OnTopology
+    | MovingRequest
 )
 Reply = (
     Held
@@ -302,6 +327,7 @@ Reply = (
     | Alive
     | RepairReply
     | LockReply
+    | MovingReply
 )
 Answer = Reply | Lost
 """What the asking side gets: a reply, or the news that none will come."""
@@ -315,12 +341,17 @@ def has_more(reply: Reply) -> bool:
     return type(reply) is ForwardedMany and not reply.is_last
 
 
+def may_be_behind(request: Request) -> bool:
+    """Whether it is granted to a node that is one epoch behind: not where its answer is taken to be of that epoch."""
+    return not isinstance(request, Heartbeat | RaisePromise | Inventory | OnTopology | MovingRequest)
+
+
 def is_harmless(request: Request) -> bool:
     """Whether the request may be granted to a node whose clock is off: it brings no ballot, and no write, of that one.
 
     Without heartbeats nobody would learn that the clock is right again.
     """
-    kind = type(request)
+    kind = type(request.request if type(request) is UnderEpoch else request)
     if kind is Forward:
         return type(request.change) is Settle  # type: ignore[union-attr]
     return kind is Heartbeat or kind is Read or kind is DigestRead or kind is Scan

@@ -17,13 +17,14 @@ above that origin. Where one may have it, or will get it, nobody may say that it
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Collection, Generator
 from typing import cast
 
 import msgspec
 
 from kvstore.cluster.protocol.changes import Merge
 from kvstore.cluster.protocol.messages import Accept, Accepted, Answer, Lost, Outcome, Refused, Settled
+from kvstore.cluster.protocol.quorum import Votes
 from kvstore.cluster.protocol.spread import Spread
 from kvstore.cluster.protocol.steps import Answers, Ask, Pause, Propose, Step
 from kvstore.cluster.requests import Unknown, Written
@@ -58,9 +59,14 @@ class WeakWrite:
         replicas: int,
         name_of: Callable[[int], str],
         horizon: Callable[[int], int] = lambda ballot: BALLOT_MAX,
+        votes: Votes = len,
+        slots: Collection[int] = (),
     ) -> None:
-        """horizon(ballot): above it lies no origin that a clock which is right gave out by now."""
-        self._horizon = horizon
+        """horizon(ballot): above it lies no origin that a clock which is right gave out by now.
+
+        slots: those of the replicas, where votes tells them apart.
+        """
+        self._horizon, self._votes, self._slots = horizon, votes, slots
         self.key, self.record, self.needed, self.majority, self.replicas = key, record, needed, majority, replicas
         self._name_of = name_of
         self.taken: set[str] = set()
@@ -84,7 +90,7 @@ class WeakWrite:
         yielding, attempt = True, 0
         while True:
             answers = yield from self._accept(yielding)
-            if len(self.taken) >= self.needed:
+            if self._is_enough:
                 return Taken()
             if self._may_begin_anew(answers):
                 return Outrun(max(answer.highest for _, answer in answers if type(answer) is Refused))
@@ -92,9 +98,9 @@ class WeakWrite:
                 outcome = yield from self._merge()
                 if isinstance(outcome, Settled) and self._is_too_far(outcome.record):
                     return Stuck()
-                if isinstance(outcome, Settled) and outcome.record is not None and len(self.taken) < self.needed:
+                if isinstance(outcome, Settled) and outcome.record is not None and not self._is_enough:
                     yield from self._spread(outcome.record)
-                if len(self.taken) >= self.needed:
+                if self._is_enough:
                     return Taken()
                 if not yielding:
                     return Stuck()
@@ -104,6 +110,12 @@ class WeakWrite:
             else:
                 attempt += 1
                 yield Pause(attempt)
+
+    @property
+    def _is_enough(self) -> bool:
+        if self._votes is len:
+            return len(self.taken) >= self.needed
+        return self._votes([slot for slot in self._slots if self._name_of(slot) in self.taken]) >= self.needed
 
     def _may_begin_anew(self, answers: Answers) -> bool:
         """Whether a record from afar stands in the way, and no replica has the write, nor could take it any more."""
@@ -145,7 +157,9 @@ class WeakWrite:
 
     def _spread(self, settled: Record) -> Generator[Step, Answers, None]:
         """The key is settled on something newer on a majority, but more replicas were asked for."""
-        slots = yield from Spread(self.key, settled, needed=self.needed, majority=self.majority).run()
+        slots = yield from Spread(
+            self.key, settled, needed=self.needed, majority=self.majority, votes=self._votes
+        ).run()
         self.taken.update(map(self._name_of, slots))
 
     def is_taken(self, answer: Answer) -> bool:

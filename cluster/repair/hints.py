@@ -9,6 +9,7 @@ hint alone, which is a **sole** hint then.
                 the ordinary yielding accept of the write, under its own ballot
     done with   by a target that has it, or something newer and weak, or a floor above it; or that refuses it: then the
                 record is kept aside and merged back (merge_back.py), which reaches all
+    merged      in place of that, where this node leaves, or the partition of a sole one has other replicas by now
     dropped     with its last target; or unsent at the bound, the oldest first, for anti-entropy brings it too. Never a
                 sole one
 
@@ -26,6 +27,7 @@ from functools import partial
 import structlog
 
 from kvstore.cluster.coordination.drive import Context
+from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.protocol.messages import Accept, Accepted, Answer, Refused
 from kvstore.cluster.protocol.weak_write import is_taken
 from kvstore.cluster.repair.origins import OldestOrigins
@@ -52,6 +54,8 @@ ANSWER_S = 5.0
 MERGES_MAX = 10_000
 """Replaying waits while so many records are kept aside already: those are in memory with their values."""
 
+MERGED = -1
+"""In place of a target, in memory only: whoever holds the key, by way of merge_back.py."""
 KeepAside = Callable[[bytes, Record, Callable[[], None]], None]
 """(key, record, kept): keeps the record on disk, then calls kept."""
 log = structlog.get_logger()
@@ -79,6 +83,8 @@ class Hints:
         commits: GroupCommit,
         tasks: Tasks,
         *,
+        topology: Callable[[], Topology],
+        own_slot: int,
         partition_of: Callable[[bytes], int],
         keep_aside: KeepAside,
         kept_aside: Callable[[], tuple[int, int]],
@@ -87,7 +93,7 @@ class Hints:
         """kept_aside(): how many records wait to be merged back, and their bytes, which count with the hints'."""
         self._context, self._engine, self._commits, self._tasks = context, engine, commits, tasks
         self._partition_of, self._keep_aside, self._kept_aside = partition_of, keep_aside, kept_aside
-        self.bytes_max = bytes_max
+        self._topology, self._own_slot, self.bytes_max = topology, own_slot, bytes_max
         self._kept: dict[int, _Kept] = {}
         self._droppable: OrderedDict[int, None] = OrderedDict()
         self._waiting: dict[int, OrderedDict[int, None]] = {}
@@ -170,8 +176,30 @@ class Hints:
     def _may_be_sent(self, number: int) -> None:
         """It is on disk."""
         kept = self._kept.get(number)
-        for slot in kept.targets if kept is not None else ():
+        if kept is None:
+            return
+        targets = self._targets_now(kept)
+        for slot in set(kept.targets).difference(targets):
+            self._waiting.get(slot, OrderedDict()).pop(number, None)
+        kept.targets = targets
+        for slot in targets:
             self._waiting.setdefault(slot, OrderedDict())[number] = None
+        if not targets:
+            self._forget(number)
+
+    def _targets_now(self, kept: _Kept) -> tuple[int, ...]:
+        """Only a replica that has the partition whatever becomes of a change: another might take it, and drop it."""
+        topology = self._topology()
+        if not topology.is_changed:
+            return kept.targets
+        lasting = tuple(slot for slot in kept.targets if all(slot in one for one in topology.sets[kept.partition]))
+        is_astray = MERGED in kept.targets or (kept.is_sole and lasting != kept.targets)
+        return (MERGED,) if is_astray or self._own_slot in topology.leaving else lasting
+
+    def address_anew(self) -> None:
+        """The topology is another one."""
+        for number in sorted({number for waiting in self._waiting.values() for number in waiting}):
+            self._may_be_sent(number)
 
     def _forget(self, number: int) -> None:
         kept = self._kept.pop(number)
@@ -199,16 +227,19 @@ class Hints:
         """Replays, for ever: to each target that is writable, whatever becomes of the others."""
         while True:
             for slot, waiting in self._waiting.items():
-                if waiting and slot not in self._replaying and self._context.roster.is_writable(slot):
+                if waiting and slot not in self._replaying and self._is_there(slot):
                     self._replaying.add(slot)
                     self._tasks.spawn(self._replay(slot), "replay hints")
             await asyncio.sleep(INTERVAL_S)
 
+    def _is_there(self, slot: int) -> bool:
+        return slot == MERGED or self._context.roster.is_writable(slot)
+
     async def _replay(self, slot: int) -> None:
         """One pass over what waits for a target."""
-        numbers = deque(self._waiting[slot])
+        numbers = deque(sorted(self._waiting[slot]))
         try:
-            while numbers and self._context.roster.is_writable(slot) and self._kept_aside()[0] < MERGES_MAX:
+            while numbers and self._is_there(slot) and self._kept_aside()[0] < MERGES_MAX:
                 began_s = self._context.clock.monotonic_s()
                 batch = await self._read_first(slot, numbers)
                 if batch and not await self._deliver(slot, batch):
@@ -239,6 +270,10 @@ class Hints:
 
     async def _deliver(self, slot: int, hints: Mapping[int, Hint]) -> bool:
         """Sends them all and waits for what comes. False when the target is better left alone for a while."""
+        if slot == MERGED:
+            for number, hint in hints.items():
+                self._refused(number, slot, hint)
+            return True
         loop, answered = asyncio.get_running_loop(), list[asyncio.Future[bool]]()
         for number, hint in hints.items():
             accept = Accept(hint.key, hint.record, NONE, yielding=True)
@@ -301,7 +336,7 @@ class Hints:
 
     def per_target(self) -> dict[int, int]:
         """How many wait for each slot."""
-        return {slot: len(waiting) for slot, waiting in self._waiting.items() if waiting}
+        return {slot: len(waiting) for slot, waiting in self._waiting.items() if waiting and slot != MERGED}
 
     def oldest_age_s(self, now_ms: int) -> float:
         """How long ago the write was made that has waited longest; 0 when none waits."""

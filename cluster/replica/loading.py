@@ -6,13 +6,15 @@ Keys are read many at a time: what is asked for during one load makes the next. 
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Collection
+from functools import partial
 
 import structlog
 
 from kvstore.cluster.protocol.messages import ReplicaRequest, Respond, Unfit
 from kvstore.cluster.replica.states import States
-from kvstore.cluster.tasks import Tasks, safely
+from kvstore.cluster.tasks import Tasks, safely, settle
 from kvstore.storage.engine import Damaged, Engine, StorageError
 from kvstore.storage.record import ReplicaState
 
@@ -85,6 +87,12 @@ class Loading:
             self._to_load.append(key)
             if len(self._to_load) == 1:
                 self._tasks.spawn(self._load(), "load records")
+
+    async def caught_up(self) -> None:
+        """Returns when all requests that wait here now are decided."""
+        decided: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self.bring(list(self._waiting), partial(settle, decided, None))
+        await decided
 
     def outdate(self, key: bytes) -> None:
         """The key is changed past its requests: what is being read of it from disk just now is no longer so."""

@@ -4,7 +4,7 @@
     promise   nothing below this ballot is accepted for any key: the promise of a round over the whole partition
 
 A key's state on disk does not have them; they are put on when it is loaded, and on what is in memory when they rise.
-Both only rise. They are facts on disk, written in the transaction of what they stand for.
+Both only rise while the partition is here. They are facts on disk, written in the transaction of what they stand for.
 """
 
 from __future__ import annotations
@@ -52,6 +52,11 @@ class PartitionMarks:
         self.promises[partition] = max(ballot, self.promises.get(partition, NONE))
         return _PROMISE + str(partition), str(self.promises[partition]).encode()
 
+    def clear(self, partition: int) -> list[tuple[str, bytes]]:
+        """This node holds the partition no longer; the facts that say so."""
+        kinds = ((_FLOOR, self.floors), (_PROMISE, self.promises))
+        return [(prefix + str(partition), b"") for prefix, marks in kinds if marks.pop(partition, None) is not None]
+
 
 def _numbers(facts: Mapping[str, bytes], prefix: str) -> dict[int, int]:
-    return {int(name[len(prefix) :]): int(value) for name, value in facts.items() if name.startswith(prefix)}
+    return {int(name[len(prefix) :]): int(value) for name, value in facts.items() if value and name.startswith(prefix)}

@@ -5,9 +5,12 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from kvstore.cluster.ballot_clock import BallotClock
+from kvstore.cluster.repair.hash_trees import digest
 from kvstore.cluster.replica.loading import Loading
 from kvstore.cluster.replica.states import States
+from kvstore.storage.ballot import NONE
 from kvstore.storage.engine import Damaged, Engine
+from kvstore.storage.keyspace import hash_of
 from kvstore.storage.record import ReplicaState
 
 PURGE_KEYS = 500
@@ -37,6 +40,34 @@ class WholePartitions:
         ticket = self._commits.set_fact(*self._marks.raise_floor(partition, floor))
         self._states.mark(partition, ticket, absent_only=True)
         return ticket
+
+    async def caught_up(self) -> None:
+        """Returns when all that this replica was asked so far is decided, and on disk."""
+        await self._loading.caught_up()
+        await self._commits.wait(self._commits.ticket)
+
+    async def drop(self, partition: int, limit: int) -> int:
+        """Drops so many rows of a partition that nobody asks about any more; how many went. Where none is left, all
+        else goes that is known of it."""
+        states, trees, commits = self._states, self._trees, self._commits
+        first, behind = trees.places_of(partition)
+        rows = (await self._engine.rows(first, behind, None, limit)).rows
+        for row in rows:
+            states.cache.remove(row.key)
+            commits.drop(row.key)
+            if row.ballot != NONE:
+                commits.set_leaf(*trees.exchange(hash_of(row.key), digest(row.key, row.ballot, row.fences), 0))
+        if not rows:
+            for leaf in filter(trees.sum_of, trees.leaves_of(partition)):  # of rows that were damaged
+                commits.mend_leaf(*trees.set_sum(leaf, 0))
+            for key in [key for key in states.damaged if first <= hash_of(key) < behind]:
+                del states.damaged[key]
+            for fact in self._marks.clear(partition):
+                commits.set_fact(*fact)
+                for key in [key for key, entry in states.cache.entries() if first <= entry.place < behind]:
+                    states.cache.remove(key)
+        await commits.wait(commits.ticket)
+        return len(rows)
 
     async def purge(self, partition: int, floor: int, expired_before_ms: int) -> tuple[int, int]:
         """Raises the floor of a partition: what it covers goes, and stays gone.

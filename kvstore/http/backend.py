@@ -12,6 +12,7 @@ from typing import Any, Literal, Protocol
 import msgspec
 
 from kvstore.cluster.membership.topology import Topology
+from kvstore.cluster.moving.admin import Admin
 from kvstore.cluster.protocol.repair_messages import PartitionRepaired
 from kvstore.cluster.requests import ListOutcome, ListRequest, ReadRequest, WriteOutcomes, WriteRequest
 
@@ -38,6 +39,8 @@ class MemberView(msgspec.Struct, frozen=True):
     """The id of its data folder, 32 hexadecimal digits; None until it has told."""
     unfit: tuple[str, ...] = ()
     """What stands against its taking part, in words: what it said, and what this node sees of its clock."""
+    protocol: int | None = None
+    """The highest version of what nodes say to one another that it speaks; None until it has told."""
 
 
 class Backend(Protocol):
@@ -47,6 +50,10 @@ class Backend(Protocol):
     Cancelling an awaited call does not undo what was sent. The level of a request is one of the three, `needed`
     comes from levels.quorum_size with the view's n, keys and values are within their limits.
     """
+
+    @property
+    def admin(self) -> Admin:
+        """Changes the members."""
 
     def begin_read(self, request: ReadRequest, on_outcome: Callable[[Any], None]) -> None:
         """on_outcome is told the FencedReadOutcome, or a fault, once, maybe before this returns."""

@@ -2,21 +2,25 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
+
 import structlog
 from msgspec import structs
 
+from kvstore.addresses import Address
 from kvstore.cluster.ballot_clock import RESERVE_MS
-from kvstore.cluster.membership.membership import contradiction, founded, is_complete, misplaced
+from kvstore.cluster.membership.membership import Addresses, contradiction, founded, is_complete, misplaced
 from kvstore.cluster.membership.peer_memory import PEERS, only_folders
 from kvstore.cluster.membership.topology import Topology, decode_topology, encode_topology
+from kvstore.cluster.moving.entering import SLOT, TOPOLOGY
 from kvstore.cluster.node import CLOCK_CEILING
 from kvstore.cluster.repair.amnesia.verification import PLACE, RECOVERY, UNVERIFIED_FROM
 from kvstore.cluster.repair.hash_trees import HashTrees
 from kvstore.config import NodeConfig
 from kvstore.storage.engine import Batch, Engine, FolderUnusable
 
-TOPOLOGY = "topology"
-"""The fact under which the topology is on disk."""
+Ask = Callable[[Topology, list[Address]], Awaitable[Topology | str]]
+"""(what the folder knows, peer addresses) -> the newest topology of the members there, or why none tells."""
 MEMBER = "member"
 """The fact that says whose folder it is."""
 CLUSTER = "cluster"
@@ -25,7 +29,9 @@ HINTS_AT_ONCE = 1_000
 log = structlog.get_logger()
 
 
-async def known_topology(config: NodeConfig, engine: Engine, place: str, now_ms: int) -> Topology | None:
+async def known_topology(
+    config: NodeConfig, engine: Engine, place: str, now_ms: int, ask: Ask | None = None
+) -> Topology | None:
     """The topology that the folder goes by; None for a new folder. place: as ClusterNode is given it.
 
     Where the node was told to, a folder of another cluster is made one of the new cluster first, all of it or nothing.
@@ -38,20 +44,37 @@ async def known_topology(config: NodeConfig, engine: Engine, place: str, now_ms:
     if TOPOLOGY not in facts:
         return None
     known = decode_topology(facts[TOPOLOGY])
+    if SLOT in facts and int(facts[SLOT]) not in known.by_slot:
+        return known  # it has left
     if config.name not in known.by_name:
         raise FolderUnusable(f"{config.data} knows a cluster that {config.name} is no member of")
     told = {member.name: (member.host, member.port) for member in config.members}
     zones = {member.name: member.zone for member in config.members} | {config.name: config.zone}
     if len(known.members) == len(told) == 1 and not config.new_cluster:
-        known = _where_it_is_now(known, *told[config.name], zones[config.name])
+        known = _where_it_is_now(known, *told[config.name], "" if known.is_changed else zones[config.name])
+    if known.is_changed or config.join:  # settings tell how a cluster began
+        zones = {}
+        if not config.new_cluster:
+            return known
+    if not config.new_cluster and (contradiction(known, told) or misplaced(known, zones)):
+        is_in_place = bool(place) and facts.get(PLACE, b"").split()[:1] == [place.encode()]
+        if await _is_explained(config.name, known, told, is_in_place, ask):
+            return known
     if (moved := misplaced(known, zones)) is not None:
         raise FolderUnusable(
-            f"{config.data} belongs to a cluster whose zones can't be changed, for they say who holds which keys: "
-            f"{moved}. Nothing was touched; leave the zones out, or write them as they were"
+            f"{config.data} belongs to a cluster whose zones can't be changed by settings, for they say who holds "
+            f"which keys: {moved}. Nothing was touched; leave the zones out, or write them as they were, and see "
+            "`kvstore cluster zone`"
         )
     if not config.new_cluster:
         _refuse_contradiction(config, known, told)
         return known
+    return await _of_copies(config, engine, known, told, place, now_ms)
+
+
+async def _of_copies(
+    config: NodeConfig, engine: Engine, known: Topology, told: Addresses, place: str, now_ms: int
+) -> Topology:
     try:
         topology = founded(known, config.cluster_name, told, config.replicas)
     except ValueError as reason:
@@ -59,13 +82,23 @@ async def known_topology(config: NodeConfig, engine: Engine, place: str, now_ms:
             f"{config.data} is of no use for this new cluster: {reason}. Nothing was touched"
         ) from None
     if topology is not known:
-        if place and facts.get(PLACE) == place.encode() and contradiction(known, told) is None:
+        if place and engine.facts.get(PLACE) == place.encode() and contradiction(known, told) is None:
             raise FolderUnusable(
                 f"{config.data} is no copy, and its members are where they were: with --new-cluster this node would "
                 "leave them for good. Nothing was touched; start it without that"
             )
         await _take_over(config, engine, known, topology, now_ms)
     return topology
+
+
+async def _is_explained(name: str, known: Topology, told: Addresses, is_in_place: bool, ask: Ask | None) -> bool:
+    """Whether settings that contradict a folder are those of a change: one that was made while its node was away, or a
+    new address for a folder that is no copy. Only members are called on which folder and settings agree."""
+    agreed = [one for one in known.members if told.get(one.name) == (one.peer_host, one.peer_port)]
+    if is_in_place and told.keys() == known.by_name.keys() and told.keys() - {one.name for one in agreed} == {name}:
+        return True
+    newest = None if ask is None else await ask(known, [Address(one.peer_host, one.peer_port) for one in agreed])
+    return isinstance(newest, Topology) and newest.is_changed
 
 
 def _where_it_is_now(known: Topology, host: str, port: int, zone: str) -> Topology:
@@ -95,13 +128,13 @@ def _refuse_contradiction(config: NodeConfig, known: Topology, told: dict[str, t
     reason = contradiction(known, told)
     if reason is not None:
         raise FolderUnusable(
-            f"{config.data} belongs to a cluster whose members can't be changed: {reason}. Nothing was touched, and "
-            "nobody was called. If this folder is a copy (a backup, a rehearsal), or the whole cluster has moved, add "
+            f"{config.data} belongs to a cluster whose members can't be changed by settings: {reason}. Nothing was "
+            "touched. If this folder is a copy (a backup, a rehearsal), or the whole cluster has moved, add "
             "--new-cluster on each of its nodes: with all their keys they become a cluster of their own, which never "
-            "talks to the old one. Otherwise start this node with the members that it knows"
+            "talks to the old one. Otherwise start this node with the members that it knows, and see `kvstore cluster`"
         )
     if (config.replicas, config.partitions) != (known.replicas, known.partitions):
-        log.warning("the folder goes before the settings: these can't be changed once the cluster is made",
+        log.warning("the folder goes before the settings, which only tell how a cluster begins",
                     replicas=known.replicas, partitions=known.partitions)  # fmt: skip
 
 

@@ -34,6 +34,7 @@ class Measures:
         disk, hints, merge_back = cluster.disk_watch, cluster.hints, cluster.merge_back
         standing, held_back = cluster.anti_entropy.ledger.standing, cluster.floors.held_back_by
         gauge("kvstore_epoch", "Number of the topology", lambda: self._topology().epoch)
+        gauge("kvstore_partitions_moving", "Of a change of members", lambda: len(self._topology().moving))
         gauge("kvstore_commits_backlog_rows", "Rows not yet durable", lambda: self._commits.backlog)
         gauge("kvstore_cached_keys", "Keys in memory", lambda: len(states.cache))
         gauge("kvstore_cached_bytes", "Estimated memory of them", lambda: states.cache.size_bytes)
@@ -91,8 +92,8 @@ class Measures:
         return {(str(partition),): age_s for partition, age_s in ages.items() if age_s is not None}
 
     def _hints_waiting(self) -> Labelled:
-        by_slot = self._topology().by_slot
-        return {(by_slot[slot].name,): count for slot, count in self._cluster.hints.per_target().items()}
+        name_of = self._topology().name_of
+        return {(name_of(slot),): count for slot, count in self._cluster.hints.per_target().items()}
 
     def _offsets(self) -> Labelled:
         by_slot = self._topology().by_slot

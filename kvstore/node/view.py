@@ -27,7 +27,10 @@ class NodeView:
         cluster: ClusterNode,
         transport: PeerTransport,
         is_draining: Callable[[], bool],
+        why_outside: Callable[[], str | None],
     ) -> None:
+        """why_outside(): why this node takes no requests as one that is no member, or soon none."""
+        self._why_outside = why_outside
         self._membership, self._cluster, self._transport = membership, cluster, transport
         self._clock, self._is_draining = transport.home.clock, is_draining
         self.slot, self.node_name, self.cluster_name = cluster.slot, config.name, config.cluster_name
@@ -50,16 +53,16 @@ class NodeView:
     def _view(self, slot: int) -> MemberView:
         member = self.topology.by_slot[slot]
         identity = self._transport.home.identity() if slot == self.slot else self._transport.identities.get(slot)
-        peer = f"[{member.peer_host}]" if ":" in member.peer_host else member.peer_host
         return MemberView(
             name=member.name,
             slot=slot,
             http=identity.http if identity is not None else None,
-            peer=f"{peer}:{member.peer_port}",
+            peer=member.peer,
             zone=member.zone,
             state=self._state(slot),
             incarnation=identity.folder if identity is not None else None,
             unfit=self._unfit(slot),
+            protocol=self._cluster.roster.protocols.get(slot),
         )
 
     def _state(self, slot: int) -> MemberState:
@@ -79,6 +82,8 @@ class NodeView:
 
     def _against_this_node(self) -> list[str]:
         """What stands against its taking part; where anything does, also why others refuse it."""
+        if (outside := self._why_outside()) is not None:
+            return [outside]
         reasons = list(self._cluster.fitness.reasons)
         if reasons:
             refusals = self._transport.refusals()
@@ -117,6 +122,8 @@ class NodeView:
         reasons = self._against_this_node()
         if self._is_draining():
             reasons.append("this node is stopping and finishes what it has begun")
+        if self._why_outside() is not None:
+            return reasons
         if not self._membership.is_formed:
             waiting = ", ".join(self._membership.unheard)
             reasons.append(f"the first topology waits to hear in which zone these members stand: {waiting}")

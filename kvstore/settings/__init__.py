@@ -62,6 +62,10 @@ def _hosts(text: str) -> tuple[str, ...]:
         raise ValueError("host names or IP addresses, joined by commas, without https:// and ports") from None
 
 
+def _seeds(text: str) -> tuple[Address, ...]:
+    return tuple(parse_address(one.removeprefix("http://").rstrip("/")) for one in parts(text)) if text else ()
+
+
 def _zone(text: str) -> str:
     return parse_name(text) if text else ""
 
@@ -79,7 +83,7 @@ class NodeConfig:
     """What a node is told once, when it starts. Limits are explained where they are enforced."""
 
     # fmt: off
-    name: str = _setting("NAME", None, "this node's name; it must be one of the members", parse_name)
+    name: str = _setting("NAME", None, "this node's name: one of --members, or a new one with --join", parse_name)
     data: Path = _setting("DIR", None, "folder for this node's data; made when it is not there", path)
     http: Address = _setting("HOST:PORT", None, "where applications reach this node; port 0 takes a free one",
                              lambda text: parse_address(text, port_min=0))
@@ -90,7 +94,10 @@ class NodeConfig:
     members: tuple[MemberAddress, ...] = _setting(
         "NAME=HOST:PORT[@ZONE],...", None, "every first member's peer address, this node too; the same on every node",
         lambda text: parse_members(",".join(parts(text))))
-    """Ignored once the folder knows its cluster."""
+    """Ignored once the folder knows its cluster. With `join` it is this node alone."""
+    join: tuple[Address, ...] = _setting(
+        "HOST:PORT,...", "", "in place of --members: a member of a running cluster, which is to admit this node",
+        _seeds)
     replicas: int = _setting("COUNT", "3", "how many nodes hold each key (N)", whole_number(1, REPLICAS_MAX))
     partitions: int = _setting("COUNT", "64", "slices of the key space; fixed once the cluster is made",
                                whole_number(1, PARTITIONS_MAX))
@@ -124,6 +131,8 @@ class NodeConfig:
     hints_bytes_max: int = _setting("BYTES", "256MiB", "weak writes kept on disk for replicas that are away",
                                     size(1 << 20, 1 << 40))
     """And those to be merged back; the only copy of one is not dropped for it."""
+    move_bytes_per_s: int = _setting("BYTES", "32MiB", "what this node takes in a second of partitions that move to it",
+                                     size(1 << 10, 1 << 40))
     purge_after_s: float = _setting("SECONDS", "180", "how old a deletion is when nothing of it is kept any longer",
                                     seconds(1, 31_536_000))
     """Never so young that a request of its time may still run."""
@@ -140,6 +149,11 @@ class NodeConfig:
     log_level: str = _setting("LEVEL", "info", "debug, info, warning or error",
                               one_of("debug", "info", "warning", "error"))
     # fmt: on
+
+    @property
+    def reached_at(self) -> Address:
+        """Where the other nodes call this one: `peer` may be all addresses of its machine."""
+        return next(member.peer for member in self.members if member.name == self.name)
 
 
 SETTINGS = tuple(Setting(**{"name": one.name, **one.metadata}) for one in fields(NodeConfig))

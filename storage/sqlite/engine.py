@@ -191,6 +191,11 @@ class SqliteEngine:
         await self.fold()
         return await self._usable_reader().rows(first, behind, after, limit)
 
+    async def weigh(self, first: int, behind: int) -> tuple[int, int]:
+        """See Engine."""
+        await self.fold()
+        return await self._usable_reader().weigh(first, behind)
+
     async def purgeable(self, first: int, behind: int, ballot_max: int, expired_before_ms: int) -> list[bytes]:
         """See Engine. What is journalled is nearly always too young for it, and most ranges have nothing."""
         may_be_journalled = self._journal.may_promise_up_to(ballot_max)  # before the table: it may move there meanwhile

@@ -30,6 +30,9 @@ KEYS_PER_STEP = 4_096
 VALUES_PER_STEP = 16
 """Rows that a scan fetches at a time: with values few, as each may be a megabyte."""
 
+ROWS_WEIGHED = 1_000
+"""Of a range: its number of keys is then known to about three in a hundred."""
+
 CACHE_SHARES = (1 / 2, 7 / 16, 1 / 16)
 """Of loads, scans and sweeps: a sweep comes by each page once, and has to forget what it read."""
 
@@ -160,6 +163,12 @@ class Reader:
             if len(rows) >= limit:
                 return RowPage(rows, complete=False)
             after = found[step - 1][:2]
+
+    async def weigh(self, first: int, behind: int) -> tuple[int, int]:
+        """See Engine.weigh. Places are hashes, so the first rows are a fair sample."""
+        ((rows, values, size, last),) = await self._fetch_step(schema.WEIGH, (first, behind, ROWS_WEIGHED))
+        times = 1 if rows < ROWS_WEIGHED else (behind - first) / (last + 1 - first)
+        return round(values * times), round(size * times)
 
     async def purgeable(self, first: int, behind: int, ballot_max: int, expired_before_ms: int) -> list[bytes]:
         """See Engine.purgeable."""

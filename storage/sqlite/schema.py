@@ -17,7 +17,11 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 SCHEMA_VERSION = 4
-"""Kept in PRAGMA user_version. A newer one is refused: what it means is not known here."""
+"""Kept in PRAGMA user_version."""
+
+MOVED_VERSION = 5
+"""The same tables, once members have changed (engine.MOVED_FACT). A newer one is refused: what it means is not known
+here."""
 
 OLDEST_VERSION = 2
 """It has no journal of states, version 3 one that grew and shrank; both are given today's. Version 1 is refused: its
@@ -239,6 +243,11 @@ ROWS_BY_PLACE = """SELECT place, key, promised, ballot, origin, value IS NULL, e
     FROM records INDEXED BY records_by_place
     WHERE place >= ? AND place < ? AND (place, key) > (?, ?) ORDER BY place, key LIMIT ?"""
 """Parameters: the first place, the first behind the last, place and key to go on behind, limit. Doesn't read values."""
+
+WEIGH = """SELECT count(*), count(size), total(size), max(place) FROM (
+    SELECT place, length(key) + length(value) AS size FROM records INDEXED BY records_by_place
+    WHERE place >= ? AND place < ? ORDER BY place LIMIT ?)"""
+"""Parameters: the first place, the first behind the last, limit. Doesn't read values."""
 
 PURGEABLE = f"""SELECT place, key FROM records INDEXED BY records_to_purge
     WHERE {MAY_BE_PURGED} AND place >= ? AND place < ? AND max(ballot, promised) <= ?

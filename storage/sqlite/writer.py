@@ -21,6 +21,7 @@ from msgspec.structs import replace
 
 from kvstore.storage.engine import (
     CUT_SHORT_FACT,
+    MOVED_FACT,
     Batch,
     CantMend,
     CommitFailed,
@@ -95,6 +96,8 @@ def statements_of(batch: Batch, plan: Plan) -> list[Statement]:
     statements += [(schema.KEEP, kept_row(key, record)) for (key, _), record in batch.keep.items()]
     statements += [(schema.FORGET, kept) for kept in batch.forget]
     statements += [(schema.SET_FACT, (name, value, fact_checksum(name, value))) for name, value in batch.facts.items()]
+    if MOVED_FACT in batch.facts:
+        statements.append((f"PRAGMA user_version = {schema.MOVED_VERSION}", ()))
     return statements
 
 
@@ -358,10 +361,10 @@ class Writer:
                 "under which keys lie in other partitions, on other nodes; nothing was touched. Export the data with "
                 "the program that wrote it, and import it into new folders with this one"
             )
-        if version > schema.SCHEMA_VERSION:
+        if version > schema.MOVED_VERSION:
             raise FolderUnusable(
                 f"{self._folder.database} has schema version {version}, this program knows up to "
-                f"{schema.SCHEMA_VERSION}; nothing was touched. Start it with the newer program that wrote it"
+                f"{schema.MOVED_VERSION}; nothing was touched. Start it with the newer program that wrote it"
             )
 
     def _read_folder(self, connection: sqlite3.Connection) -> None:

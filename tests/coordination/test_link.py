@@ -87,7 +87,7 @@ class Ends:
         self.heard: list[object] = []
         """The marks of the frames of replies that came, and between them what the test adds."""
         self.on_request: OnRequest = lambda request, _, respond, token: self.requests.append((request, respond, token))
-        self.listener = Listener(self._home("a", lambda: TOPOLOGY), lambda _, decided: decided(None))
+        self.listener = Listener(self._home("a", lambda: TOPOLOGY), lambda _, __, decided: decided(None))
         self._servers: list[asyncio.Server] = []
 
     def _home(self, name: str, topology: Callable[[], Topology]) -> Home:

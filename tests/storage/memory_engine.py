@@ -229,6 +229,13 @@ class MemoryEngine:
         rows = [_row_of(key, self.folder.states[key]) for _, key in places[:limit]]
         return RowPage(rows, complete=len(places) <= limit)
 
+    async def weigh(self, first: int, behind: int) -> tuple[int, int]:
+        """See Engine."""
+        self._refuse_if_unusable()
+        records = {key: state.record for key, state in self.folder.states.items() if first <= hash_of(key) < behind}
+        sizes = [len(key) + len(one.value) for key, one in records.items() if one is not None and one.value is not None]
+        return len(sizes), sum(sizes)
+
     async def purgeable(self, first: int, behind: int, ballot_max: int, expired_before_ms: int) -> list[bytes]:
         """See Engine."""
         page = await self.rows(first, behind, None, len(self.folder.states))

@@ -44,13 +44,13 @@ class DigestReads:
         self._context = context
         self._gathered: dict[int, _DigestRead] = {}
 
-    def add(self, slot: int, key: bytes, record: Record | None, reading: Reading) -> None:
+    def add(self, slot: int, key: bytes, record: Record | None, reading: Reading, epoch: int) -> None:
         """Asks that replica at the end of this turn whether it holds this record, too."""
         if not self._gathered:
             asyncio.get_running_loop().call_soon(self._send)
         digest_read = self._gathered.get(slot)
         if digest_read is None:
-            digest_read = self._gathered[slot] = _DigestRead(self._context)
+            digest_read = self._gathered[slot] = _DigestRead(self._context, epoch)
         digest_read.keys.append(key)
         digest_read.readings.append((reading, record))
         if len(digest_read.keys) >= KEYS_MAX:
@@ -66,8 +66,9 @@ class DigestReads:
 class _DigestRead(Watched):
     """The question to one replica."""
 
-    def __init__(self, context: Context) -> None:
-        self._context = context
+    def __init__(self, context: Context, epoch: int) -> None:
+        """epoch: that of its first read, and so the oldest."""
+        self._context, self.epoch = context, epoch
         self._is_over = False
         self.keys: list[bytes] = []
         self.readings: list[tuple[Reading, Record | None]] = []
@@ -78,7 +79,7 @@ class _DigestRead(Watched):
         first_deadline_s = min(reading.deadline_s for reading, _ in self.readings)
         self.patience_s = min(context.clock.monotonic_s() + PATIENCE_S, first_deadline_s)
         context.sweeper.add(self)
-        context.transport.send(slot, DigestRead(self.keys), self._answered)
+        context.transport.send(slot, context.under(self.epoch, DigestRead(self.keys)), self._answered)
 
     def _answered(self, slot: int, answer: Answer) -> None:
         if self._is_over:

@@ -15,14 +15,16 @@ whoever wants them asks for a prefix that begins so.
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
 from collections.abc import Awaitable, Callable
+
+from msgspec.structs import replace
 
 from kvstore.cluster.coordination.drive import PATIENCE_S, Context
 from kvstore.cluster.coordination.expiry import is_doubtful, is_expired
-from kvstore.cluster.levels import Level
+from kvstore.cluster.levels import Level, fitted
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.protocol.messages import Answer, Scan, Scanned
+from kvstore.cluster.protocol.reader import shared_ballot
 from kvstore.cluster.requests import (
     Found,
     Listed,
@@ -55,12 +57,19 @@ class Listing:
 
     async def page(self, request: ListRequest) -> ListOutcome:
         """One page of live keys, or why there is none."""
-        topology = self._topology()
+        deadline_s = self._context.clock.monotonic_s() + request.timeout_s
+        while True:
+            topology = self._topology()
+            needed = fitted(request.level, topology.n, request.needed)
+            outcome = await self._page(topology, replace(request, needed=needed), deadline_s)
+            if not isinstance(outcome, Unavailable) or self._topology() is topology:
+                return outcome
+
+    async def _page(self, topology: Topology, request: ListRequest, deadline_s: float) -> ListOutcome:
         targets = self._targets(topology, request)
         if isinstance(targets, Unavailable):
             return targets
         is_alone = targets == (self._own_slot,)
-        deadline_s = self._context.clock.monotonic_s() + request.timeout_s
         entries: list[ScanEntry] = []
         after, heard = _start_of(request), targets
         while True:
@@ -92,9 +101,9 @@ class Listing:
 
     def _targets(self, topology: Topology, request: ListRequest) -> tuple[int, ...] | Unavailable:
         """Whom to ask: this node alone where it may, holds everything and one answer is enough, else all that live."""
-        sets, roster = topology.replica_slots, self._context.roster
+        roster = self._context.roster
         suffices = request.level is not Level.STRONG and request.needed == 1 and roster.is_readable(self._own_slot)
-        if suffices and all(self._own_slot in slots for slots in sets):
+        if suffices and _partition_short_of(topology, (self._own_slot,), 1) is None:
             return (self._own_slot,)
         return self._all_alive(topology, request)
 
@@ -114,7 +123,7 @@ class Listing:
         deadline_s: float,
     ) -> Pages:
         """The page of each target that answers in time."""
-        scan = Scan(request.prefix, after, limit + SCAN_SLACK, request.values)
+        scan = self._context.under(topology.epoch, Scan(request.prefix, after, limit + SCAN_SLACK, request.values))
         loop = asyncio.get_running_loop()
         waiting: set[asyncio.Future[tuple[int, Answer]]] = set()
         for slot in targets:
@@ -148,14 +157,14 @@ class Listing:
         chosen: dict[bytes, ScanEntry | None] = {}
         doubtful: list[bytes] = []
         for key in keys:
-            asked = [held[slot].get(key) for slot in topology.replicas_of(key) if slot in held]
-            ballot = max(map(_ballot, asked), default=NONE)
+            ballots = {slot: _ballot(held[slot].get(key)) for slot in topology.replicas_of(key) if slot in held}
+            ballot: int | None = max(ballots.values(), default=NONE)
             if request.level is Level.STRONG:
-                ballot, holders = Counter(map(_ballot, asked)).most_common(1)[0]
-                if holders < topology.majority:
+                ballot = shared_ballot(ballots, topology.majority, topology.votes_of(key))
+                if ballot is None:
                     doubtful.append(key)
                     continue
-            entry = next((entry for entry in asked if _ballot(entry) == ballot), None)
+            entry = next((held[slot].get(key) for slot in ballots if ballots[slot] == ballot), None)
             if request.level is not Level.STRONG:
                 chosen[key] = None if entry is not None and is_expired(self._context, entry.record) else entry
             elif entry is not None and is_doubtful(self._context, entry.record):
@@ -194,7 +203,9 @@ def _answering(future: asyncio.Future[tuple[int, Answer]]) -> Callable[[int, Ans
 def _partition_short_of(topology: Topology, heard: tuple[int, ...], needed: int) -> int | None:
     """The smallest number of replicas heard of any partition, if that is below `needed`; else None."""
     slots = set(heard)
-    fewest = min(len(slots.intersection(replicas)) for replicas in topology.replica_slots)
+    fewest = min(
+        votes(slots.intersection(its)) for its, votes in zip(topology.replica_slots, topology.votes, strict=True)
+    )
     return fewest if fewest < needed else None
 
 

@@ -48,7 +48,7 @@ class Repair:
         # Like a weak write it steps back where a strong proposer is at work, whose write it would else make unknown.
         accept = Accept(self._key, record, NONE, yielding=record.weak)
         for slot in slots:
-            self._context.transport.send(slot, accept, self._spread_to)
+            self._context.transport.send(slot, self._context.under(self._topology.epoch, accept), self._spread_to)
 
     def _spread_to(self, slot: int, answer: Answer) -> None:
         """A refusal by a promise is cleared by a round of the primary, once."""

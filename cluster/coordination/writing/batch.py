@@ -29,6 +29,8 @@ class Batch(msgspec.Struct, eq=False):
     on_outcomes: OnOutcomes
     hint_s: float = float("inf")
     """From when on this node keeps them as hints if no replica has answered: of eventual writes for one copy."""
+    is_passed_on: bool = False
+    """By this node, as their former primary: see succession.py. If they come back, they stay."""
 
     @property
     def is_hintable(self) -> bool:

@@ -38,6 +38,7 @@ from kvstore.cluster.protocol.messages import (
 from kvstore.cluster.protocol.room import change_needs_room
 from kvstore.cluster.requests import Overloaded, Unavailable, Unknown, Written
 from kvstore.cluster.tasks import safely
+from kvstore.storage.keyspace import slices_of
 
 OfferToOthers = Callable[[Batch, Sequence[int], tuple[int, ...]], None]
 """See Coordinator.submit."""
@@ -185,8 +186,8 @@ class Forwards:
             is_room_needed = any(change_needs_room(key, change) for key, change in changes)
             if (reason := self._fitness.why_no_writes(is_room_needed)) is not None:
                 return reason
-        if any(
-            self._own_slot not in slots for slots in set(self._topology().replicas_of_each([k for k, _ in changes]))
-        ):
+        topology = self._topology()
+        partitions = set(slices_of([key for key, _ in changes], topology.partitions))
+        if not all(topology.keeps(self._own_slot, partition) for partition in partitions):
             return "this node holds no replica of the key"
         return None

@@ -57,6 +57,10 @@ class MergeBack:
         """The lowest origin of the partition that is kept aside; None when there is none."""
         return self._origins.oldest(partition)
 
+    def kept(self) -> set[tuple[bytes, int]]:
+        """Key and origin of each."""
+        return {(key, origin) for key, records in self._records.items() for origin in records}
+
     def add(self, key: bytes, record: Record) -> None:
         """This record is on disk among the kept-aside ones."""
         records = self._records.setdefault(key, {})

@@ -31,7 +31,7 @@ from kvstore.cluster.coordination.writing.coalescing import ROOM, coalesced, tak
 from kvstore.cluster.coordination.writing.company import Company
 from kvstore.cluster.coordination.writing.contests import Contests, is_contestant
 from kvstore.cluster.coordination.writing.key_queue import KeyQueue
-from kvstore.cluster.coordination.writing.rounds import Round, Turn, messages_of
+from kvstore.cluster.coordination.writing.rounds import Round, Turn, messages_of, votes_of
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.protocol.changes import Change, Compute, Computed, Put, Settle, is_plain_put
 from kvstore.cluster.protocol.messages import Accept, AcceptMany, Outcome, Prepare, PrepareMany, Settled
@@ -76,6 +76,9 @@ class Primary:
         self._contests = Contests(context, partial(self.submit, is_called=True))
         self.refused = 0
         """Changes that found the queue of their key too long."""
+        self.may_begin: Callable[[Write], bool] | None = None
+        """Set while primaries change (succession.py), and then asked about each write whose turn it is."""
+        self.resume = self._turn.add
 
     def submit(self, batch: Batch, places: Sequence[int] = (0,), *, is_called: bool = False) -> None:
         """Proposes the changes at these places, each once those before it on its key have ended.
@@ -129,13 +132,14 @@ class Primary:
         prepares: list[Prepare] = []
         prepared_for: list[Write] = []
         next_ballots, expired_up_to = iter(self.context.ballots.ticks(len(writes))), self.prepared.expired_up_to()
-        if len(alive) < topology.n:
+        there = votes_of(writes, topology)(alive)
+        if there < topology.n:
             self.company.came()
-        for write in writes:
+        for write in writes if self.may_begin is None else list(filter(self.may_begin, writes)):
             batch, place = write
             key, change = batch.changes[place]
-            if len(alive) < batch.needed:
-                self.end(write, Unavailable(batch.needed, len(alive), topology.names(alive)))
+            if there < batch.needed:
+                self.end(write, Unavailable(batch.needed, there, topology.names(alive)))
                 continue
             prepared, queue = self.prepared.take(key, expired_up_to), self.queues[key]
             going, accept = write, None
@@ -215,10 +219,12 @@ class Primary:
             prepared=self.prepared,
             now_ms=self.context.ballots.now_ms,
             clock_offset_max_ms=self._clock_offset_max_ms,
+            votes=topology.votes_of(key),
         )
         steps = proposer.run() if begun is None else proposer.carry_on(begun)
         decided, undecided = partial(self.decided, write, topology), partial(self._undecided, write, proposer)
-        Drive(self.context, key, steps, topology.replicas_of(key), batch.deadline_s, decided, undecided).start()
+        slots = topology.replicas_of(key)
+        Drive(self.context, key, steps, slots, batch.deadline_s, decided, undecided, topology).start()
 
     def decided(self, write: Write, topology: Topology, end: Chosen | Refuted | Uncertain) -> None:
         """What became of it."""
@@ -231,7 +237,7 @@ class Primary:
         self._refuse_behind(key, end.record, names)
         # A refusal waits for no more replicas than it takes; what a reader's fence marked is no refusal.
         is_done = isinstance(end, Chosen) or (isinstance(change, Settle) and change.is_remembered(end.record))
-        if is_done and len(names) < batch.needed:
+        if is_done and topology.votes_of(key)(end.slots) < batch.needed:
             assert end.record is not None, "what is chosen, or remembered, is there"
             self.release(key)
             self._spread(write, topology, end.record)
@@ -273,7 +279,7 @@ class Primary:
         """The change is applied; more replicas than a majority are to have it before the answer."""
         batch, place = write
         key, change = batch.changes[place]
-        spread = Spread(key, record, needed=batch.needed, majority=topology.majority)
+        spread = Spread(key, record, needed=batch.needed, majority=topology.majority, votes=topology.votes_of(key))
 
         def reached(slots: tuple[int, ...]) -> None:
             names = topology.names(slots)
@@ -284,7 +290,8 @@ class Primary:
             names = topology.names(spread.slots)
             tell(write, Unknown(batch.needed, max(len(names), topology.majority), names, record.origin))
 
-        Drive(self.context, key, spread.run(), topology.replicas_of(key), batch.deadline_s, reached, fell_short).start()
+        asked = topology.replicas_of(key)
+        Drive(self.context, key, spread.run(), asked, batch.deadline_s, reached, fell_short, topology).start()
 
 
 class AcceptRound(Round[Primary]):
@@ -296,12 +303,13 @@ class AcceptRound(Round[Primary]):
         """They are chosen."""
         primary, accepts, names = self.owner, self.request.accepts, self.topology.names(slots)
         told: dict[Batch, list[tuple[int, Written]]] = {}
+        copies = self.count(slots)
         for at in places:
             accept, (batch, place) = accepts[at], self.writes[at]
             key, record = accept.key, accept.record
             if at not in self.unpromised:
                 primary.prepared.put(key, accept.next_ballot, record)
-            if primary.queues[key] is None and len(slots) >= batch.needed and type(batch.changes[place][1]) is Put:
+            if primary.queues[key] is None and copies >= batch.needed and type(batch.changes[place][1]) is Put:
                 primary.release(key)
                 told.setdefault(batch, []).append((place, Written(record.origin, len(slots), names)))
             else:

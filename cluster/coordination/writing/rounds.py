@@ -18,7 +18,7 @@ from typing import Generic, Protocol, TypeVar
 
 from kvstore.cluster.coordination.drive import Context, Watched
 from kvstore.cluster.coordination.writing.batch import Write
-from kvstore.cluster.membership.topology import Topology
+from kvstore.cluster.membership.topology import Topology, Voters
 from kvstore.cluster.protocol.messages import (
     Accept,
     AcceptedMany,
@@ -28,6 +28,7 @@ from kvstore.cluster.protocol.messages import (
     PrepareMany,
     PromisedMany,
 )
+from kvstore.cluster.protocol.quorum import Votes
 from kvstore.cluster.protocol.room import change_needs_room
 from kvstore.cluster.tasks import safely
 
@@ -63,11 +64,14 @@ class Turn:
     def _end(self) -> None:
         writes, self._writes = self._writes, []
         topology, writable = self._topology(), self._context.roster.writable
-        alike: dict[tuple[int, ...], list[Write]] = {}
+        alike: dict[Voters, list[Write]] = {}
+        if topology.is_changed:  # N may have fallen since they were asked for
+            for batch, _ in writes:
+                batch.needed = min(batch.needed, topology.n)
         keys = [batch.changes[place][0] for batch, place in writes]
-        for slots, write in zip(topology.voters_of_each(keys), writes, strict=True):
-            alike.setdefault(slots, []).append(write)
-        for slots, together in alike.items():
+        for voters, write in zip(topology.voters_of_each(keys), writes, strict=True):
+            alike.setdefault(voters, []).append(write)
+        for (slots, _), together in alike.items():
             alive = writable(slots)
             with_full = alive if len(alive) == len(slots) else writable(slots, needs_room=False)
             if len(with_full) == len(alive):
@@ -118,7 +122,8 @@ class Round(Watched, Generic[OwnerType]):
         """Who has answered and granted all but what it left out."""
         self._left_by: dict[int, list[int]] = {}
         """Of the places that somebody left out: who."""
-        self._outstanding = len(asked)
+        self._outstanding = set(asked)
+        self.epoch, self.count = topology.epoch, votes_of(writes, topology)
         self.deadline_s = min([batch.asked_until_s for batch, _ in writes])
 
     # -- what a subclass brings --------------------------------------------------------------------------------------
@@ -144,14 +149,14 @@ class Round(Watched, Generic[OwnerType]):
 
     def _ask(self) -> None:
         if self._open:
-            request = self.request
+            request = self.context.under(self.epoch, self.request)
             for slot in self.asked:
                 self.context.transport.send(slot, request, self._answered)
 
     def _answered(self, slot: int, answer: Answer) -> None:
         if not self._open:
             return
-        self._outstanding -= 1
+        self._outstanding.discard(slot)
         if type(answer) is AcceptedMany or type(answer) is PromisedMany:
             self._granted_by.append(slot)
             for place in answer.left:
@@ -168,22 +173,22 @@ class Round(Watched, Generic[OwnerType]):
 
     @property
     def _is_hedging(self) -> bool:
-        return self.hedges and len(self._granted_by) + self._outstanding < len(self.asked)
+        return self.hedges and len(self._granted_by) + len(self._outstanding) < len(self.asked)
 
     def _count(self) -> None:
-        left_by, granted = self._left_by, len(self._granted_by)
-        if granted >= self._quorum:
+        left_by, count = self._left_by, self.count
+        if count(self._granted_by) >= self._quorum:
             by_all = [place for place in self._open if place not in left_by]
             self._open = {place: None for place in self._open if place in left_by}
             if by_all:
                 safely(self.granted, by_all, tuple(self._granted_by))
             for place in list(self._open):
-                if len(slots := self.votes(place)) >= self._quorum:
+                if count(slots := self.votes(place)) >= self._quorum:
                     del self._open[place]
                     safely(self.granted, [place], slots)
-        possible = granted + self._outstanding
-        if left_by or possible < self._quorum:
-            self._leave([place for place in self._open if possible - len(left_by.get(place, ())) < self._quorum])
+        possible = self._outstanding.union(self._granted_by)
+        if left_by or count(possible) < self._quorum:
+            self._leave([at for at in self._open if count(possible.difference(left_by.get(at, ()))) < self._quorum])
 
     def _leave(self, places: list[int]) -> None:
         for place in places:
@@ -216,6 +221,12 @@ class Round(Watched, Generic[OwnerType]):
         self._leave([place for place in self._open if self._is_hedging or place in self._left_by])
         if not self._open:
             self._end()
+
+
+def votes_of(writes: Sequence[Write], topology: Topology) -> Votes:
+    """What the replicas are counted with of writes that begin together."""
+    batch, place = writes[0]
+    return topology.votes_of(batch.changes[place][0])
 
 
 def messages_of(accepts: list[Accept], writes: list[Write]) -> Iterator[tuple[AcceptMany, list[Write]]]:

@@ -21,7 +21,7 @@ from collections.abc import Callable, Iterable
 from kvstore.cluster.coordination.drive import Context, Drive, Watched
 from kvstore.cluster.coordination.writing.batch import Batch, Write, tell
 from kvstore.cluster.coordination.writing.company import Announcements
-from kvstore.cluster.coordination.writing.rounds import Round, Turn, messages_of
+from kvstore.cluster.coordination.writing.rounds import Round, Turn, messages_of, votes_of
 from kvstore.cluster.levels import Level
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.protocol.changes import Put
@@ -65,9 +65,15 @@ class WeakWriter:
         self._announcements = Announcements(context, topology().partitions)
         self._turn = Turn(context, topology, self._begin)
 
+    @property
+    def may_keep_alone(self) -> bool:
+        """Whether a write that is on no disk but this node's may be called written."""
+        topology = self._topology()
+        return not (topology.is_changed and topology.is_passing(self.own_slot))
+
     def submit(self, batch: Batch, places: Iterable[int], level: Level) -> None:
         """Writes what stands at these places; each has its outcome exactly once, by the deadline."""
-        if level is Level.EVENTUAL and batch.needed == 1:
+        if level is Level.EVENTUAL and batch.needed == 1 and self.may_keep_alone:
             now_s = self.context.clock.monotonic_s()
             batch.hint_s = min(now_s + HINT_AFTER_S, (now_s + batch.deadline_s) / 2)
         for place in places:
@@ -76,24 +82,25 @@ class WeakWriter:
     def _begin(self, writes: list[Write], alive: list[int], topology: Topology) -> None:
         together: dict[int, tuple[list[Accept], list[Write]]] = {}
         """By how many replicas they need."""
+        there = votes_of(writes, topology)(alive)
         for write in writes:
             batch, place = write
             key = batch.changes[place][0]
-            if len(alive) < batch.needed and not batch.is_hintable:
-                tell(write, Unavailable(batch.needed, len(alive), topology.names(alive)))
+            if there < batch.needed and not batch.is_hintable:
+                tell(write, Unavailable(batch.needed, there, topology.names(alive)))
                 continue
             # A record that lies here may be stamped far ahead, by a clock that was wrong before this node last started.
             state = self._replica.peek(key)
             record = self.record_of(write, above=NONE if state is None else state.ballot)
-            if len(alive) == topology.n and not self._is_announced(write, record, topology):
+            if there == topology.n and not self._is_announced(write, record, topology):
                 continue
             # Not where the key is on disk only, nor where something is seen that a weak write steps back for.
-            if len(alive) == topology.n and state is not None and state.promised <= state.ballot:
+            if there == topology.n and state is not None and state.promised <= state.ballot:
                 accepts, accepted = together.setdefault(batch.needed, ([], []))
                 accepts.append(Accept(key, record, NONE, yielding=True))
                 accepted.append(write)
             else:
-                safely(_WeakWriting(self, write, record, topology).start, bool(alive))
+                safely(_WeakWriting(self, write, record, topology).start, bool(there))
         for needed, (accepts, accepted) in together.items():
             for request, some in messages_of(accepts, accepted):
                 safely(_WeakRound(self, alive, topology, needed, request, some).begin)
@@ -176,16 +183,18 @@ class _WeakWriting(Watched):
         self._set_record(record)
 
     def _set_record(self, record: Record) -> None:
-        topology = self._topology
+        topology, slots = self._topology, self._topology.replicas_of(self._key)
         self._record = record
         self._write = WeakWrite(
             self._key,
             record,
             needed=self._batch.needed,
             majority=topology.majority,
-            replicas=topology.n,
-            name_of=lambda slot: topology.by_slot[slot].name,
+            replicas=len(slots),
+            name_of=topology.name_of,
             horizon=self._writer.horizon,
+            votes=topology.votes_of(self._key),
+            slots=slots,
         )
 
     def heard(self, names: tuple[str, ...], lost: list[int]) -> None:
@@ -206,7 +215,9 @@ class _WeakWriting(Watched):
             self._keep_sole()
             return
         context, slots, until_s = self._writer.context, self._topology.replicas_of(self._key), self._batch.asked_until_s
-        Drive(context, self._key, self._write.run(), slots, until_s, self._ended, self.fell_short).start()
+        Drive(
+            context, self._key, self._write.run(), slots, until_s, self._ended, self.fell_short, self._topology
+        ).start()
 
     def _ended(self, end: Taken | Stuck | Outrun) -> None:
         if isinstance(end, Taken):
@@ -298,8 +309,10 @@ class _WeakWriting(Watched):
         """It is on this node's disk, and will be brought to the others from there."""
         if not self._is_over:
             self._writer.context.sweeper.discard(self)
-            own = self._topology.by_slot[self._writer.own_slot].name
-            self._tell(Written(self._record.origin, 1, (own,), hinted=True))
+            if self._writer.may_keep_alone:
+                self._tell(Written(self._record.origin, 1, self._topology.names([self._writer.own_slot]), hinted=True))
+            else:
+                self._admit_hint()
 
     def _admit_hint(self) -> None:
         """The hint is on its way to the disk, and the time is up."""

@@ -9,10 +9,11 @@ never settled.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from kvstore.cluster.protocol.moving_messages import Surveyed
 from kvstore.cluster.protocol.repair_messages import Inventoried
 from kvstore.cluster.repair.hash_trees import Place, place_of
 from kvstore.storage.ballot import NONE
@@ -44,7 +45,7 @@ class Findings:
     """Only here, and true: no majority holds it, but it was accepted."""
 
 
-def end_of(pages: Sequence[Inventoried]) -> Place | None:
+def end_of(pages: Iterable[Inventoried | Surveyed]) -> Place | None:
     """Up to where all pages tell everything; None when nobody has more."""
     return min((place_of(page.rows[-1]) for page in pages if not page.complete and page.rows), default=None)
 

@@ -53,7 +53,7 @@ class Quarantine:
         self._engine, self._commits = parts.engine, parts.commits
         self._states, self._relearning = parts.replica.states, parts.replica.relearning
         self._trees, self._fitness, self._tasks = parts.trees, parts.fitness, parts.tasks
-        self._topology, self._others = parts.topology, parts.others
+        self._topology, self._others, self._holds = parts.topology, parts.others, parts.holds
         noted = parts.engine.facts.get(QUARANTINE)
         self._noted: dict[bytes, str] = _decode(noted) if noted else {}
         self._under_way: set[bytes] = set()
@@ -134,9 +134,8 @@ class Quarantine:
 
     async def _recover(self, key: bytes) -> None:
         try:
-            others = self._others(self._trees.partition_of(key))
-            settled = None
-            if self._rounds.needed <= len(others):
+            partition, settled = self._trees.partition_of(key), None
+            if self._holds(partition) and (others := self._others(partition)):
                 settled = await self._rounds.settle(key, others, self._rounds.above_all(margin=False))
             if settled is None:
                 await asyncio.sleep(RETRY_S)

@@ -62,11 +62,13 @@ class Recollection:
         clock_offset_max_s: float,
         scrub_period_s: float,
         on_changed: Callable[[], None],
+        on_lost: Callable[[], None],
     ) -> None:
-        """on_changed is called when others should hear at once what stands against this node now."""
+        """on_changed is called when others should hear at once what stands against this node now; on_lost when
+        it turns out to have lost its memory."""
         engine, commits, topology = parts.engine, parts.commits, parts.topology
         self._context, self._engine, self._commits, self._fitness = parts.context, engine, commits, parts.fitness
-        self._tasks, self._on_changed = parts.tasks, on_changed
+        self._tasks, self._on_changed, self._on_lost = parts.tasks, on_changed, on_lost
         self.boot = self._new_boot()
         self._is_noting = False
         self.peers = PeerMemory(engine.facts.get(PEERS))
@@ -77,8 +79,8 @@ class Recollection:
         commits.set_fact(UNVERIFIED_FROM, str(began_with).encode())
         self.verification = Verification(
             parts.slot,
-            lambda: topology().by_slot,
-            lambda slot: topology().by_slot[slot].name,
+            lambda: {*topology().electorate, parts.slot},
+            lambda slot: topology().name_of(slot),
             incarnation=engine.incarnation,
             began_with=began_with,
             sets=self._sets_if_copied(engine.facts.get(PLACE, b""), place, topology, parts.slot),
@@ -102,7 +104,7 @@ class Recollection:
     ) -> Callable[[], Iterable[Collection[int]]] | None:
         if not noted or not place or noted.split()[0] == place.encode():
             return None
-        return lambda: [slots for slots in topology().replica_slots if own_slot in slots]
+        return lambda: [one for sets in (*topology().sets, [topology().electorate]) for one in sets if own_slot in one]
 
     def start(self) -> None:
         """Begins to look after the node's memory, and its peers'."""
@@ -167,6 +169,12 @@ class Recollection:
         self.verification.lose(reason)
         self._begin_recovery()
 
+    def entered(self, has_other_sets: bool) -> None:
+        """The topology is another one. has_other_sets: so are the replica sets that this node is in."""
+        if has_other_sets and self._fitness.bars & Bar.RECOVERING:
+            self.recovery.begin(self.verification.reason)
+        self._stand(self.verification.look())
+
     def _stand(self, standing: Standing) -> None:
         is_unverified = bool(self._fitness.bars & Bar.UNVERIFIED)
         if standing is Standing.LOST:
@@ -190,6 +198,7 @@ class Recollection:
             self._on_changed()
 
     def _begin_recovery(self) -> None:
+        self._on_lost()
         self.rounds.pass_own()
         # What it remembers of the others is as old as the rest: it must not be held against them once it is whole.
         self.peers.forget()

@@ -111,7 +111,8 @@ class Recovery:
             self._heard_since.setdefault(slot, ballot)
 
     def _bar_all(self) -> None:
-        self._fitness.recovering.update(filter(self._parts.holds, range(self._topology().partitions)))
+        topology = self._topology()
+        self._fitness.recovering = {one for one in range(topology.partitions) if topology.keeps(self._parts.slot, one)}
         self._fitness.bar(Bar.RECOVERING, self._words())
 
     def _words(self) -> str:
@@ -159,9 +160,7 @@ class Recovery:
 
     async def _work_on(self, partition: int) -> None:
         """Until the partition is recovered, unless all begins anew."""
-        if self._must_begin_anew:
-            return
-        while not await self._recovered(partition):
+        while not self._must_begin_anew and not await self._recovered(partition):
             self._fitness.bar(Bar.RECOVERING, self._words())
             await asyncio.sleep(RETRY_S)
         self._waits.pop(partition, None)
@@ -184,13 +183,15 @@ class Recovery:
     # -- one partition -----------------------------------------------------------------------------------------
 
     async def _recover(self, partition: int) -> None:
-        others, needed = self._parts.others(partition), self._rounds.needed
-        if needed > len(others):
+        if not self._parts.holds(partition):
+            return  # it has just moved: whoever still asks here needs a majority of its new replicas, too
+        others = self._parts.others(partition)
+        if not others:
             self.progress.partitions_lost += 1
             await self._commits.wait(self._partitions.raise_promise(partition, self._rounds.above_all()))
             return
-        ballot = await self._choose_ballot(others, needed)
-        witnesses, floor = await self._raise_promises(partition, ballot, others, needed)
+        ballot = await self._choose_ballot(partition, others)
+        witnesses, floor = await self._raise_promises(partition, ballot, others)
         after: Place | None = None
         while True:
             after = await self._stretch(partition, witnesses, floor, ballot, after)
@@ -200,10 +201,10 @@ class Recovery:
             self._commits.set_fact(*self._marks.raise_floor(partition, floor))
         await self._commits.wait(self._partitions.raise_promise(partition, ballot))
 
-    async def _choose_ballot(self, others: tuple[int, ...], needed: int) -> int:
+    async def _choose_ballot(self, partition: int, others: tuple[int, ...]) -> int:
         """R: above all that this replica can have answered. Who is to be a witness has said what ballots it knows."""
         heard = [slot for slot in others if slot in self._heard_since]
-        if len(heard) < needed:
+        if not self._rounds.suffice(partition)(heard):
             raise _NotNow(self._silent(others, heard, "for word of"))
         if self._round == NONE or any(self._heard_since[slot] >= self._round for slot in heard):
             self._round = self._ballots.tick(self._rounds.above_all())
@@ -211,16 +212,14 @@ class Recovery:
         await self._parts.ballots_durable()
         return ballot
 
-    async def _raise_promises(
-        self, partition: int, ballot: int, others: tuple[int, ...], needed: int
-    ) -> tuple[list[int], int]:
+    async def _raise_promises(self, partition: int, ballot: int, others: tuple[int, ...]) -> tuple[list[int], int]:
         """The replicas that promised the ballot for the whole partition, and the highest of their floors."""
         heard = [slot for slot in others if self._heard_since.get(slot, ballot) < ballot]
         request = RaisePromise(partition, ballot)
         answers = await asyncio.gather(*(self._rounds.ask(slot, request) for slot in heard))
         granted = {slot: a for slot, a in zip(heard, answers, strict=True) if isinstance(a, PromiseRaised)}
-        if len(granted) < needed:
-            raise _NotNow(self._silent(others, granted, f"for the promises of {needed} replicas of partitions, among"))
+        if not self._rounds.suffice(partition)(granted):
+            raise _NotNow(self._silent(others, granted, "for the promises of"))
         floor = max((*(answer.floor for answer in granted.values()), self._marks.floors.get(partition, NONE)))
         return list(granted), floor
 
@@ -249,7 +248,7 @@ class Recovery:
             settled = await asyncio.gather(*(self._settle(partition, key, ballot) for key in some))
             if not all(settled):
                 key = some[settled.index(False)]
-                raise _NotNow(f"for {self._rounds.needed} other replicas that can agree on key {key!r}")
+                raise _NotNow(f"for enough other replicas that can agree on key {key!r}")
         self.progress.keys_kept += len(findings.kept)
         return end
 

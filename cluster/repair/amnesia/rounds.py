@@ -8,11 +8,13 @@ a ballot above all that it can have answered before.
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable, Collection
 from functools import partial
 from typing import NamedTuple
 
 from kvstore.cluster.ballot_clock import RESERVE_MS
 from kvstore.cluster.coordination.drive import Drive
+from kvstore.cluster.levels import majority
 from kvstore.cluster.link.transport import ask
 from kvstore.cluster.protocol.changes import SETTLE
 from kvstore.cluster.protocol.messages import Answer, Request
@@ -41,7 +43,7 @@ class Rounds:
     """Asks the others."""
 
     def __init__(self, parts: Parts, clock_offset_max_s: float) -> None:
-        self._context, self._topology = parts.context, parts.topology
+        self._parts, self._context, self._topology = parts, parts.context, parts.topology
         self._offset_ms = int(clock_offset_max_s * 1000)
         self.seen: dict[int, int] = {}
         """The highest ballot that each peer said it knows of, by slot."""
@@ -50,14 +52,13 @@ class Rounds:
         """A peer has said which ballots it knows of: none above this one."""
         self.seen[slot] = max(ballot, self.seen.get(slot, 0))
 
-    @property
-    def needed(self) -> int:
-        """How many of the others share a replica with every majority that this one was part of.
+    def suffice(self, partition: int) -> Callable[[Collection[int]], bool]:
+        """Says whether these others share a replica with every majority of the partition that this one was part of.
 
         A majority has majority - 1 of the n - 1 others beside it. With three replicas these are both others.
         """
-        topology = self._topology()
-        return topology.n - topology.majority + 1
+        sets = [set(slots) for slots in self._topology().sets[partition] if slots != (self._parts.slot,)]
+        return lambda slots: all(len(one.intersection(slots)) > len(one) - majority(len(one)) for one in sets)
 
     def above_all(self, margin: bool = True) -> int:
         """No ballot that was given out up to now is above this one.
@@ -96,9 +97,12 @@ class Rounds:
             highest = self._context.ballots.tick(max(lower, above))
             return highest
 
-        proposer = Proposer(key, SETTLE, majority=self.needed, tick=tick, prepared=PreparedBallots(lambda _: None))
+        topology, votes = self._topology(), self.suffice(self._parts.trees.partition_of(key))
+        proposer = Proposer(key, SETTLE, majority=1, tick=tick, prepared=PreparedBallots(lambda _: None), votes=votes)
         ended: asyncio.Future[Chosen | Refuted | Uncertain | None] = asyncio.get_running_loop().create_future()
-        deadline_s, on_expire = self._context.clock.monotonic_s() + SETTLE_S, partial(settle, ended, None)
-        Drive(self._context, key, proposer.run(), slots, deadline_s, partial(settle, ended), on_expire).start()
+        deadline_s, end = self._context.clock.monotonic_s() + SETTLE_S, partial(settle, ended)
+        Drive(self._context, key, proposer.run(), slots, deadline_s, end, partial(end, None), topology, votes).start()
         result = await ended
-        return Settlement(result.record, highest) if isinstance(result, Refuted) else None
+        return (
+            Settlement(result.record, highest) if isinstance(result, Refuted) and self._topology() is topology else None
+        )

@@ -25,11 +25,13 @@ class Asking:
 
     def __init__(self, context: Context, slot: int, own_slot: int, tally: Tally) -> None:
         self._context, self.slot, self._own_slot, self.tally = context, slot, own_slot, tally
-        self._losses = 0
+        self._losses, self._epoch = 0, context.epoch
 
     @property
     def is_vain(self) -> bool:
-        """Whether the peer seems gone, so that nothing more is to be asked of it."""
+        """Whether the peer seems gone, or may hold other partitions by now: nothing more is to be asked of it."""
+        if self._context.epoch != self._epoch:
+            return True
         return self._losses >= LOSSES_MAX or not self._context.roster.is_readable(self.slot)
 
     async def compare(self, request: Compare) -> Answer:
@@ -48,10 +50,10 @@ class Asking:
 
     async def here(self, request: Read | Accept) -> Answer:
         """Asks this node's own replica, as anybody would."""
-        return await ask(self._context.transport, self._own_slot, request, ANSWER_S)
+        return await ask(self._context.transport, self._own_slot, self._context.under(self._epoch, request), ANSWER_S)
 
     async def _ask(self, request: Request) -> Answer:
-        answer = await ask(self._context.transport, self.slot, request, ANSWER_S)
+        answer = await ask(self._context.transport, self.slot, self._context.under(self._epoch, request), ANSWER_S)
         self._losses = self._losses + 1 if isinstance(answer, Lost) else 0
         return answer
 

@@ -74,7 +74,7 @@ class Ledger:
 
     def shared_with(self, slot: int) -> list[int]:
         """The partitions that this node and that one hold."""
-        sets = self._topology().replica_slots
+        sets = self._topology().homes
         return [number for number, slots in enumerate(sets) if slot in slots and self._own_slot in slots]
 
     def compared(self, slot: int, differing: set[int], now_s: float) -> None:
@@ -89,7 +89,7 @@ class Ledger:
         return Standing(*counts)
 
     def _standing_of(self, partition: int) -> int:
-        others = self._topology().replica_slots[partition]
+        others = self._topology().homes[partition]
         seen = [self.differing.get(slot) for slot in others if slot != self._own_slot]
         if any(differing is not None and partition in differing for differing in seen):
             return 1

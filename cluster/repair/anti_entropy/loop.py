@@ -121,7 +121,7 @@ class AntiEntropy:
         if tally.differed:
             log.info(
                 "replicas differed",
-                peer=self._parts.topology().by_slot[slot].name,
+                peer=self._parts.topology().name_of(slot),
                 keys=tally.keys_differed,
                 fetched=tally.keys_fetched,
                 sent=tally.keys_sent,

@@ -34,6 +34,7 @@ PURGED_S = 30.0
 ASK_OTHERS_EVERY = 30
 """A partition of which this node has nothing to purge may be different elsewhere: it is asked about in one of so many
 passes."""
+CHANGING = "the members are changing"
 Oldest = Mapping[str, Callable[[int], int | None]]
 """What a member may still owe to somebody, in words -> the lowest origin of it in a partition, None for nothing."""
 log = structlog.get_logger()
@@ -109,7 +110,10 @@ class Floors:
         places = parts.trees.places_of(partition)
         if not asks_others and not await parts.engine.purgeable(*places, floor, unix_ms_of(floor)):
             return 0
-        members = [member.slot for member in parts.topology().members]
+        topology = parts.topology()
+        if topology.move is not None or topology.replica_slots[partition] != slots:
+            raise _HeldBack(CHANGING)
+        members = list(topology.by_slot)
         self._refuse_without(members)
         if not await self._gate(members, Gate(partition, floor)):
             return 0
@@ -117,6 +121,8 @@ class Floors:
             if slot != parts.slot:
                 await self._compare(slot, partition, floor)
         await self._gate(members, Confirm(partition, floor))
+        if parts.topology() is not topology:
+            raise _HeldBack(CHANGING)
         return await self._purge(slots, Purge(partition, floor))
 
     def _refuse_without(self, members: Iterable[int]) -> None:
@@ -165,7 +171,7 @@ class Floors:
         return dict(zip(asked, answers, strict=True))
 
     def _name(self, slot: int) -> str:
-        return self._parts.topology().by_slot[slot].name
+        return self._parts.topology().name_of(slot)
 
 
 def _words(answer: Answer) -> str:
@@ -210,6 +216,8 @@ class FloorMember:
         """
         if floor <= self._parts.marks.floors.get(partition, NONE) or partition in self._purging:
             return
+        if self._parts.slot not in self._parts.topology().homes[partition]:
+            return  # the floor of a partition that moves here comes after its keys
         if self._may_purge(partition, floor):
             self._parts.tasks.spawn(self._purge(Purge(partition, floor), _ignore, 0), "purge")
         else:
@@ -226,6 +234,8 @@ class FloorMember:
             return f"there is no partition {request.partition}"
         if unix_ms_of(request.floor) >= parts.context.ballots.now_ms():
             return "the floor lies ahead of this node's clock"
+        if parts.topology().move is not None and not isinstance(request, Purge):
+            return CHANGING
         return parts.fitness.why_no_writes(needs_room=False)
 
     # -- the gate ----------------------------------------------------------------------------------------------------

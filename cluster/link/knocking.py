@@ -1,0 +1,83 @@
+"""Knocking: how a node learns a cluster's topology without being let in, and says that it would like to be.
+
+It is the handshake with nobody's name as the one that is dialled; its last word, Rejected, brings the topology.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+
+from kvstore.cluster.link.frames import FRAME_BYTES_MAX, FramedConnection, ProtocolError
+from kvstore.cluster.link.handshake import (
+    ANYBODY,
+    NONCE_BYTES,
+    WRONG_SECRET,
+    Hello,
+    Identity,
+    Proof,
+    Rejected,
+    Welcome,
+    decode_greeting,
+    encode_greeting,
+    is_proof,
+    prove,
+)
+from kvstore.cluster.membership.topology import Topology, decode_topology
+from kvstore.cluster.tasks import settle
+
+KNOCK_S = 2.0
+
+
+async def knock(
+    host: str, port: int, identity: Identity, secret: bytes, waits_at: tuple[str, int] | None = None
+) -> Topology | str:
+    """The topology of the member at that peer address, or why it can't be had.
+
+    waits_at: this node's own peer address, if it asks to be admitted.
+    """
+    connection = _Knock(Hello(identity, ANYBODY, secrets.token_bytes(NONCE_BYTES)), secret, waits_at)
+    try:
+        async with asyncio.timeout(KNOCK_S):
+            await asyncio.get_running_loop().create_connection(lambda: connection, host, port)
+            return await connection.told
+    except TimeoutError:
+        return "it does not answer in time"
+    except (OSError, ValueError) as error:  # ValueError: a host name that can't be one
+        return getattr(error, "strerror", None) or str(error)
+    finally:
+        connection.fail("this was all to be known")
+
+
+class _Knock(FramedConnection):
+    def __init__(self, hello: Hello, secret: bytes, waits_at: tuple[str, int] | None) -> None:
+        super().__init__()
+        self._hello, self._secret, self._waits_at, self._is_proved = hello, secret, waits_at, False
+        self.told: asyncio.Future[Topology | str] = asyncio.get_running_loop().create_future()
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        super().connection_made(transport)
+        self.send_frame(encode_greeting(self._hello))
+
+    def frame_received(self, frame: bytes | bytearray) -> None:
+        match decode_greeting(frame):
+            case Welcome(identity, nonce, proof):
+                said = (self._hello, identity, nonce)
+                if not is_proof(proof, self._secret, "listener", *said):
+                    raise ProtocolError(WRONG_SECRET)
+                self._is_proved, self.frame_bytes_max = True, FRAME_BYTES_MAX
+                self.send_frame(encode_greeting(Proof(prove(self._secret, "dialler", *said), peer=self._waits_at)))
+            case Rejected(reason, topology):
+                settle(
+                    self.told, decode_topology(topology) if topology and self._is_proved else f"it refused: {reason}"
+                )
+            case _:
+                raise ProtocolError("it broke the order of the handshake")
+
+    def fail(self, reason: str) -> None:
+        settle(self.told, reason)
+        if self.transport is not None:
+            self.transport.abort()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        settle(self.told, "it closed the connection")

@@ -1,0 +1,122 @@
+"""Holdings: what a replica tells of its partitions to those who stream them, and how it lets go of those that moved."""
+
+from __future__ import annotations
+
+import asyncio
+from zlib import crc32
+
+import msgspec
+import structlog
+
+from kvstore.cluster.moving.pace import Pace
+from kvstore.cluster.protocol.messages import Reply, Respond, Unfit
+from kvstore.cluster.protocol.moving_messages import (
+    Done,
+    Fetch,
+    Fetched,
+    RaiseMarks,
+    StreamRequest,
+    Survey,
+    Surveyed,
+    Weigh,
+    Weighed,
+)
+from kvstore.cluster.repair.amnesia.recovery import PAGE_ROWS_MAX
+from kvstore.cluster.repair.disk_watch import Reclaiming
+from kvstore.cluster.repair.parts import Parts
+from kvstore.storage.ballot import NONE
+from kvstore.storage.engine import Damaged, StorageError
+from kvstore.storage.record import ReplicaState
+
+LOAD_KEYS_FIRST, LOAD_KEYS_MAX = 8, 64
+"""Loaded at a time: few until it is seen that their values are small."""
+SHED_ROWS = 250
+"""Rows that go in one transaction: few enough that a write behind it does not notice."""
+RETRY_S = 1.0
+log = structlog.get_logger()
+
+
+class Holdings:
+    """One replica's."""
+
+    def __init__(self, parts: Parts, pace: Pace) -> None:
+        self._parts, self._pace = parts, pace
+        self._reclaiming = Reclaiming(parts.engine, parts.commits, parts.tasks)
+
+    async def answer(self, request: StreamRequest, respond: Respond, token: int) -> None:
+        """Tells only what it can vouch for, from before it begins to read until it is through."""
+        relearning = self._parts.replica.relearning
+        reason, whole_before = self._why_not(request.partition), relearning.made_whole
+        try:
+            reply = await self._reply(request) if reason is None else Unfit(reason)
+        except StorageError as error:
+            reply = Unfit(str(error))
+        reason = "a record was damaged" if relearning.made_whole != whole_before else self._why_not(request.partition)
+        respond(token, reply if reason is None else Unfit(reason))
+
+    def _why_not(self, partition: int) -> str | None:
+        parts = self._parts
+        if any(parts.trees.partition_of(key) == partition for key in parts.replica.states.damaged):
+            return "a record is damaged"
+        return parts.why_no_replica(partition) or parts.fitness.why_not(partition, reads=True)
+
+    async def _reply(self, request: StreamRequest) -> Reply:
+        parts, partition = self._parts, request.partition
+        places, marks, whole = parts.trees.places_of(partition), parts.marks, parts.replica.partitions
+        match request:
+            case Survey(after=after, limit=limit):
+                await whole.caught_up()
+                page = await parts.engine.rows(*places, after, min(max(limit, 1), PAGE_ROWS_MAX))
+                floor, promise = marks.floors.get(partition, NONE), marks.promises.get(partition, NONE)
+                return Surveyed(page.rows, page.complete, floor, promise)
+            case Fetch():
+                encoded = msgspec.msgpack.encode(await self._load(request))
+                return Fetched(encoded, crc32(encoded))
+            case RaiseMarks(floor=floor, promise=promise):
+                if floor > marks.floors.get(partition, NONE):
+                    whole.raise_floor(partition, floor)
+                if promise > marks.promises.get(partition, NONE):
+                    whole.raise_promise(partition, promise)
+                await parts.commits.wait(parts.commits.ticket)
+                return Done()
+            case Weigh():
+                return Weighed(*await parts.engine.weigh(*places))
+
+    async def _load(self, fetch: Fetch) -> list[ReplicaState | None]:
+        """Past the cache, which is the applications'. None for what is damaged."""
+        states: list[ReplicaState | None] = []
+        size, step = 0, LOAD_KEYS_FIRST
+        while keys := fetch.keys[len(states) : len(states) + step]:
+            loaded = await self._parts.engine.load(keys)
+            for key in keys:
+                state = found if not isinstance(found := loaded[key], Damaged) else None
+                states.append(state)
+                size += size_of(key, state)
+                if size >= fetch.bytes_max:
+                    return states
+            step = min(LOAD_KEYS_MAX, (fetch.bytes_max - size) * len(states) // size + 1)
+        return states
+
+    async def shed(self) -> None:
+        """Drops all of the partitions that nobody asks this node about any more, and gives their room back.
+
+        Not only for the room: if one of them came back here, what was deleted meanwhile would be back, too.
+        """
+        parts, topology = self._parts, self._parts.topology()
+        await parts.replica.partitions.caught_up()
+        for partition in range(topology.partitions):
+            while not topology.keeps(parts.slot, partition):
+                parts.replica.gates.void(partition)
+                try:
+                    async with self._pace.step():
+                        if not await parts.replica.partitions.drop(partition, SHED_ROWS):
+                            break
+                except StorageError as error:
+                    log.error("a partition that has moved can't be dropped yet", partition=partition, error=str(error))
+                    await asyncio.sleep(RETRY_S)
+        self._reclaiming.begin()
+
+
+def size_of(key: bytes, state: ReplicaState | None) -> int:
+    """Bytes of the key and its value."""
+    return len(key) + (0 if state is None or state.record is None else len(state.record.value or b""))

@@ -1,0 +1,90 @@
+"""Joining: a node that belongs to nothing calls the members of a cluster until it finds itself among them."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable
+
+import aiohttp
+import structlog
+
+from kvstore.addresses import Address, parse_address
+from kvstore.cluster.link.handshake import Identity
+from kvstore.cluster.link.knocking import KNOCK_S, knock
+from kvstore.cluster.membership.topology import Topology
+from kvstore.config import NodeConfig
+from kvstore.paths import CLUSTER
+
+CALL_EVERY_S = 0.3
+log = structlog.get_logger()
+
+
+class Joining:
+    """Of one node that is new, or has left."""
+
+    def __init__(self, config: NodeConfig, identity: Callable[[], Identity]) -> None:
+        self._config, self._identity = config, identity
+        self.state = "it has not reached a member yet"
+        """How that goes, in words."""
+
+    async def admitted(self, known: Topology | None) -> Topology:
+        """The first topology that has this node as a member. known: one that has it no longer."""
+        config, own = self._config, self._config.reached_at
+        while True:
+            told = await self.ask(peers_of(known), waits_at=own) if known is not None else "nobody is known"
+            if isinstance(told, str) and config.join:
+                told = await self.ask_seeds(waits_at=own)
+            if isinstance(told, str):
+                self._say(f"it reaches no member ({told})")
+            elif known is None or told.epoch >= known.epoch:
+                known, member = told, told.by_name.get(config.name)
+                if member is None:
+                    self._say(f"it waits to be admitted: `kvstore cluster join {config.name}`, then `commit`")
+                elif member.peer.lower() == str(own).lower():
+                    return told
+                else:
+                    self._say(
+                        f"the member {member.name} is at {member.peer}: give this node another name, or, if it is that "
+                        f"one, commit `kvstore cluster address {member.name} {own}`"
+                    )
+            await asyncio.sleep(CALL_EVERY_S)
+
+    async def ask_seeds(self, waits_at: Address | None = None) -> Topology | str:
+        """ask() at the addresses of --join, which may as well be those that applications use."""
+        seeds = self._config.join
+        told = await self.ask(seeds, waits_at)
+        if isinstance(told, str):
+            peers = [peer for seed in seeds for peer in await _peers_told_at(seed)]
+            return await self.ask(peers, waits_at) if peers else told
+        return told
+
+    async def ask(self, peers: Iterable[Address], waits_at: Address | None = None) -> Topology | str:
+        """The newest topology of the members at these addresses, or why none of them tells."""
+        config, own = self._config, None if waits_at is None else (waits_at.host, waits_at.port)
+        asked = [peer for peer in peers if peer != config.reached_at]
+        knocks = (knock(peer.host, peer.port, self._identity(), config.cluster_secret, own) for peer in asked)
+        answers = await asyncio.gather(*knocks)
+        if topologies := [answer for answer in answers if isinstance(answer, Topology)]:
+            return max(topologies, key=lambda topology: topology.epoch)
+        reasons = (f"{peer}: {answer}" for peer, answer in zip(asked, answers, strict=True))
+        return "; ".join(reasons) or "it knows no address but its own"
+
+    def _say(self, state: str) -> None:
+        if state != self.state:
+            self.state = state
+            log.warning("this node is no member of a cluster", state=state)
+
+
+def peers_of(topology: Topology) -> list[Address]:
+    """Where its members are."""
+    return [Address(member.peer_host, member.peer_port) for member in topology.members]
+
+
+async def _peers_told_at(address: Address) -> list[Address]:
+    """The members' peer addresses, if a node serves HTTP there."""
+    try:
+        timeout = aiohttp.ClientTimeout(KNOCK_S)
+        async with aiohttp.request("GET", f"http://{address}{CLUSTER}", timeout=timeout, allow_redirects=False) as page:
+            return [parse_address(member["peer"]) for member in (await page.json())["members"]]
+    except (aiohttp.ClientError, TimeoutError, ValueError, LookupError, TypeError):
+        return []
