@@ -153,8 +153,7 @@ def mismatch(mine: Identity, theirs: Identity) -> str | None:
     if theirs.cluster_id != mine.cluster_id:
         return (
             "it belongs to another cluster; compare --cluster-name, --members, --replicas, --partitions and "
-            "--new-cluster of both, or the data folder is from another cluster; a node that comes later is started with "
-            "--join"
+            "--new-cluster of both, or the data folder is from another cluster; a node that comes later needs --join"
         )
     if theirs.name == mine.name:
         return f"it has this node's own name {mine.name!r}; two processes run as one member"

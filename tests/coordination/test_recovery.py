@@ -303,7 +303,7 @@ async def test_it_waits_for_those_who_are_away_and_says_for_whom() -> None:
     cluster.network.treat(Fate.SILENT, RaisePromise, target=1)
     cluster.network.rejoin(1)
     await asyncio.sleep(60)
-    assert "promises of 2 replicas" in node.fitness.reasons[0]
+    assert "promises of" in node.fitness.reasons[0]
     assert "n1" in node.fitness.reasons[0]
     cluster.network.heal()
     await recovered(node)

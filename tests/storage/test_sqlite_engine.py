@@ -186,7 +186,7 @@ async def test_a_rotten_record_that_was_kept_aside_is_an_error(tmp_path: Path) -
 @pytest.mark.parametrize(
     ("statement", "complaint"),
     [
-        (f"PRAGMA user_version = {schema.SCHEMA_VERSION + 1}", "newer program"),
+        (f"PRAGMA user_version = {schema.MOVED_VERSION + 1}", "newer program"),
         ("PRAGMA application_id = 7", "another program's database"),
         ("UPDATE folder SET commit_sequence = 1000", "commit sequence .* has changed on disk"),
         ("UPDATE folder SET incarnation = 'other'", "incarnation .* has changed on disk"),
