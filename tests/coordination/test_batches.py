@@ -11,6 +11,7 @@ from typing import cast
 import pytest
 
 from kvstore.cluster.coordination import coordinator
+from kvstore.cluster.coordination.writing.succession import PASS_ON_S
 from kvstore.cluster.levels import Level
 from kvstore.cluster.membership.fitness import Bar
 from kvstore.cluster.pressure.admission import FEW, WINDOW_S
@@ -136,6 +137,7 @@ async def test_a_large_value_is_handed_over_by_itself() -> None:
 async def test_what_was_not_sent_goes_on_to_others() -> None:
     """The connection to a primary is down and nobody has noticed: its keys are written all the same."""
     cluster = await form_cluster()
+    await asyncio.sleep(PASS_ON_S)  # nodes that have just met pass writes on to their primaries
     cluster.network.treat(Fate.UNSENT, ForwardMany, source=0, target=1)
     cluster.network.treat(Fate.UNSENT, Forward, source=0, target=1)
     said = watch(cluster)
