@@ -106,14 +106,14 @@ services:
   n4:
     <<: *node
     profiles: [grow]
-    environment: {<<: *settings, KVSTORE_NAME: n4, KVSTORE_PEER: "n4:7101", KVSTORE_JOIN: "${JOIN:-n1:7101}"}
+    environment: {<<: *settings, KVSTORE_NAME: n4, KVSTORE_PEER: "n4:7101", KVSTORE_JOIN: "n1:7101,n2:7101,n3:7101"}
     ports: ["127.0.0.1:${N4_PORT:-7004}:7001"]
     volumes: ["n4:/data", "secret:/secret:ro"]
 
   n5:
     <<: *node
     profiles: [grow]
-    environment: {<<: *settings, KVSTORE_NAME: n5, KVSTORE_PEER: "n5:7101", KVSTORE_JOIN: "${JOIN:-n1:7101}"}
+    environment: {<<: *settings, KVSTORE_NAME: n5, KVSTORE_PEER: "n5:7101", KVSTORE_JOIN: "n1:7101,n2:7101,n3:7101"}
     ports: ["127.0.0.1:${N5_PORT:-7005}:7001"]
     volumes: ["n5:/data", "secret:/secret:ro"]
 

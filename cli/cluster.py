@@ -65,7 +65,7 @@ def status_command(choices: Choices) -> None:
         note(line)
     if change is not None:
         note(standing(change))
-    rows = [_row(member, own.get(member["name"])) for member in overview["members"]]
+    rows = [_row(member, own.get(member["name"])) for member in overview["members"] if overview["epoch"]]
     is_damaged = any(row.get("quarantined", "0") != "0" for row in rows)
     show_rows(
         "members",
@@ -96,9 +96,9 @@ def is_member(overview: Mapping[str, Any]) -> bool:
 
 
 def _is_among(overview: Mapping[str, Any], newest: Mapping[str, Any]) -> bool:
-    """By its slot, for its name may have been given again."""
+    """By its slot, for its name may have been given again. Epoch 0 is that of a node that was never admitted."""
     own = {(one["name"], one["slot"]) for one in overview.get("members", ()) if one["state"] == "self"}
-    return any((one["name"], one["slot"]) in own for one in newest.get("members", ()))
+    return overview.get("epoch", 0) > 0 and any((one["name"], one["slot"]) in own for one in newest["members"])
 
 
 def _newness(sighting: Sighting) -> tuple[int, bool, bool]:

@@ -12,25 +12,42 @@ import os
 import signal
 import time
 from collections.abc import Callable, Mapping
+from contextlib import closing
 from dataclasses import asdict, replace
+from http.client import HTTPConnection, HTTPException
 from pathlib import Path
 from typing import Any
 
 import click
 
+from kvstore.cli.cluster import is_member
 from kvstore.cli.ending import heed_signals, run
 from kvstore.cli.errors import CommandFailed, ExitCode
 from kvstore.cli.options import Decorated, NewPath, Read, option, variable_of
 from kvstore.cli.output import note
 from kvstore.cluster.workers import work_on_all
 from kvstore.durations import seconds_of
-from kvstore.local_cluster import HOST, PEER_PORT_OFFSET, ClusterFailed, Layout, LocalCluster, is_free
+from kvstore.local_cluster import (
+    EXPLAIN_EVERY_S,
+    HOST,
+    PEER_PORT_OFFSET,
+    READY_WITHIN_S,
+    ClusterFailed,
+    Layout,
+    LocalCluster,
+    NodeEnded,
+    is_free,
+)
 from kvstore.node_process import NodeProcess
+from kvstore.paths import CLUSTER
+from kvstore.readiness import PROBE_TIMEOUT_S
 
 CLUSTER_FILE = "cluster.json"
 """Says where the nodes are while they run."""
 NODES_MAX = 16
 """Beyond this a single machine shows nothing more."""
+LOOK_EVERY_S = 1.0
+"""At why nodes are not ready."""
 BASE_PORT_MAX = 65_535 - PEER_PORT_OFFSET - NODES_MAX
 
 
@@ -55,7 +72,8 @@ def settled_layout(folder: Path, wishes: Mapping[str, Any], new_cluster: bool) -
         was = ", ".join(f"--{name.replace('_', '-')} {getattr(layout, name)}" for name in differing)
         raise CommandFailed(
             f"{folder} holds a cluster that was made with {was}, which can't be changed here: "
-            "leave the option out, choose another folder with --data, or, if this folder is a copy, add --new-cluster: "
+            "leave the option out (`kvstore cluster` changes members, zones and replicas), "
+            "choose another folder with --data, or, if this folder is a copy, add --new-cluster: "
             "with other ports it becomes a cluster of its own",
             ExitCode.USAGE,
         )
@@ -141,9 +159,9 @@ async def _run(layout: Layout, cluster: LocalCluster, folder: Path, restart_afte
 
     try:
         await cluster.start()
-        await cluster.wait_ready()
+        serving = await _wait_serving(cluster)
         _write_cluster(where, layout, cluster)
-        click.echo(_how_to_talk(layout, folder, time.monotonic() - began))
+        click.echo(_how_to_talk(layout, serving, folder, time.monotonic() - began))
         await work_on_all(cluster.names, keep_alive, layout.nodes)
         raise CommandFailed("no node is left")
     except ClusterFailed as error:
@@ -156,6 +174,45 @@ async def _run(layout: Layout, cluster: LocalCluster, folder: Path, restart_afte
     finally:
         await cluster.stop()
         where.unlink(missing_ok=True)
+
+
+async def _wait_serving(cluster: LocalCluster) -> list[str]:
+    """Waits until the nodes are ready, and names those that are. Raises ClusterFailed.
+
+    Once the members were changed, some may never be: they have left, or wait for members that are not ours to start.
+    """
+    began_s = told_s = time.monotonic()
+    while True:
+        try:
+            await cluster.wait_ready(within_s=LOOK_EVERY_S)
+            return cluster.names
+        except NodeEnded:
+            raise
+        except ClusterFailed:
+            reasons = {name: why for name, node in cluster.processes.items() if (why := await node.unready_because())}
+        now_s = time.monotonic()
+        views = {name: await asyncio.to_thread(_overview, cluster.processes[name]) for name in reasons}
+        is_late = now_s - began_s > EXPLAIN_EVERY_S
+        if all(view.get("epoch", 1) != 1 and (is_late or not is_member(view)) for view in views.values()):
+            for name, reason in reasons.items():
+                _say(f"{name} is {'not ready' if is_member(views[name]) else 'no member'}, and runs on: {reason}")
+            return cluster.others(*reasons)
+        name, reason = next(iter(reasons.items()))
+        if now_s - began_s > READY_WITHIN_S:
+            raise ClusterFailed(f"{name} was not ready within {READY_WITHIN_S:g} s: {reason}")
+        if now_s - told_s > EXPLAIN_EVERY_S:
+            told_s = now_s
+            _say(f"waiting for {name}: {reason}")
+
+
+def _overview(node: NodeProcess) -> Mapping[str, Any]:
+    """How it sees its cluster; empty where it does not say."""
+    with closing(HTTPConnection(HOST, node.plan.http_port, timeout=PROBE_TIMEOUT_S)) as connection:
+        try:
+            connection.request("GET", CLUSTER)
+            return dict(json.load(connection.getresponse()))
+        except (OSError, HTTPException, ValueError):
+            return {}
 
 
 async def _revived(node: NodeProcess, after_s: float | None) -> bool:
@@ -195,12 +252,14 @@ def _write_cluster(where: Path, layout: Layout, cluster: LocalCluster) -> None:
     write_json(where, {"nodes": nodes})
 
 
-def _how_to_talk(layout: Layout, folder: Path, seconds: float) -> str:
+def _how_to_talk(layout: Layout, serving: list[str], folder: Path, seconds: float) -> str:
     """One curl per level, each through another node where there are three."""
-    addresses = [f"{HOST}:{layout.http_port(index)}" for index in range(layout.nodes)]
-    urls = [f"http://{addresses[index % layout.nodes]}/v1/kv/greeting" for index in range(3)]
+    if not serving:
+        return f"The nodes in {folder} run, and none is ready: start the members that have joined. Ctrl-C ends them."
+    addresses = [f"{HOST}:{layout.http_port(layout.names().index(name))}" for name in serving]
+    urls = [f"http://{addresses[index % len(serving)]}/v1/kv/greeting" for index in range(3)]
     elsewhere = "" if layout.base_port == Layout().base_port else f" --endpoints {','.join(addresses)}"
-    count, whose = (f"{layout.nodes} nodes are", "Their") if layout.nodes > 1 else ("One node is", "Its")
+    count, whose = (f"{len(serving)} nodes are", "Their") if len(serving) > 1 else ("One node is", "Its")
     return f"""{count} ready after {seconds:.1f} s. {whose} data is in {folder}.
 
   strong    curl -i -X PUT '{urls[0]}' -d 'hello'

@@ -128,7 +128,7 @@ class Members:
         self._addresses = told | {name: address for name, address in known.items() if address in self._nodes.endpoints}
 
     def _is_ours(self, view: Overview) -> bool:
-        return not self._newest or view["cluster_id"] == self._newest["cluster_id"]
+        return not self._newest.get("epoch") or view["cluster_id"] == self._newest["cluster_id"]
 
 
 def _knowledge(view: Overview) -> tuple[int, bool, int]:

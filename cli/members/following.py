@@ -74,12 +74,13 @@ class _Hindrances:
 
     def __init__(self, bar: Bar) -> None:
         self._bar = bar
-        self._due_s: dict[str, float] = {}
+        self._told: tuple[str, ...] = ()
+        self._since_s = time.monotonic()
 
     def tell(self, reasons: tuple[str, ...]) -> None:
-        now_s = time.monotonic()
-        self._due_s = {reason: self._due_s.get(reason, now_s + HELD_UP_S) for reason in reasons}
-        for reason, due_s in self._due_s.items():
-            if due_s <= now_s:
-                self._bar.say(f"waits for: {reason}")
-                self._due_s[reason] = float("inf")
+        news = [reason for reason in reasons if reason not in self._told]
+        if news and time.monotonic() - self._since_s < HELD_UP_S:
+            return
+        self._told, self._since_s = reasons, time.monotonic()
+        for reason in news:
+            self._bar.say(f"waits for: {reason}")

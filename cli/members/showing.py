@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterable
 
 import msgspec
@@ -83,7 +84,8 @@ def show_plan(plan: Plan, output: str | None) -> None:
             print_table(rows, list(rows[0]))
             print()
     if plan.members:
-        print(f"Partitions that move: {plan.partitions:,}. To copy: about {plan.keys:,} keys, {_size(plan.bytes)}.")
+        copied = f"about {plan.keys:,}, with {_size(plan.bytes)}"
+        print(f"Partitions that move: {plan.partitions:,}. Keys to copy: {copied}.")
         print(f"Copies of each key: {plan.n_before} now, {plan.n_after} then.")
         print(f"Nodes that may fail meanwhile, with all strong requests going on: {plan.may_fail or 'none'}.")
     for warning in plan.warnings:
@@ -106,12 +108,13 @@ def show_loss(loss: Loss, output: str | None) -> None:
     }
     for name, value in fields.items():
         print(f"{name:17}{value}")
-    print("", *loss.warnings, sep="\n")
+    print("", *loss.warnings, sep="\n", flush=True)
 
 
 def _shown_as_json(said: msgspec.Struct, output: str | None) -> bool:
     if wants_json(output):
         show_fields(msgspec.to_builtins(said), output)
+        sys.stdout.flush()  # a long wait may follow
     return wants_json(output)
 
 

@@ -44,6 +44,10 @@ async def overview(visit: Visit) -> Answer:
             "n": view.topology.n,
             "partitions": view.topology.partitions,
             "members": list(view.members),
+            "candidates": [
+                {"name": node.name, "peer": node.peer, "zone": node.zone}
+                for node in visit.service.backend.admin.candidates()
+            ],
             "placement": view.topology.placement,
             "moving": view.topology.moving,
             "convergence": view.convergence,

@@ -11,6 +11,7 @@ import signal
 import urllib.parse
 import urllib.request
 from collections.abc import Iterator, Mapping
+from contextlib import closing
 from typing import Any
 
 import pytest
@@ -214,7 +215,7 @@ def test_services_are_added_and_taken_away_under_load(compose: Compose, cli: Cli
         stream.wait_acknowledged(3)
 
     assert [compose.containers(node) for node in NODES] == first
-    with Client(addresses[0]) as client:
+    with closing(Client(addresses[0])) as client:
         for told in stream.told.values():
             assert (told.unknown, told.refused) == (set(), set())
             check_strong(client, told)

@@ -1,0 +1,165 @@
+"""docs/change-a-cluster.md on real nodes, through the command line."""
+
+from __future__ import annotations
+
+import json
+import signal
+import subprocess
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from pathlib import Path
+from typing import Any
+
+from tests.cluster.cli_runner import Cli
+from tests.cluster.client import Client, until_ok
+from tests.cluster.dev_runner import Dev
+from tests.cluster.harness import ClusterHarness, wait_until
+from tests.cluster.stream import Stream, check_strong, check_weak
+
+VALUES = {f"kept/{number}": f"{number:04}" * 1_000 for number in range(200)}
+CRAWLING = ("--move-bytes-per-s", "1KiB")
+"""With these values no test sees the end of that."""
+
+
+def do(cli: Cli, *commands: str) -> Any:
+    """What the last of these commands of `kvstore cluster` shows; all end well."""
+    for command in commands:
+        ended = cli("cluster", *command.split())
+        assert ended.code == 0, f"{command}: {ended.err}"
+    return ended.json()
+
+
+def members(cli: Cli) -> dict[str, Any]:
+    return {member["name"]: member for member in cli("status").json()["members"]}
+
+
+def fill(cluster: ClusterHarness) -> None:
+    batch = json.dumps({"operations": [{"op": "put", "key": key, "value": value} for key, value in VALUES.items()]})
+    with closing(Client(cluster.http_address("n1"))) as client:
+        answer = client.call("POST", "/v1/batch?w=all&timeout=1m", batch.encode(), {"Content-Type": "application/json"})
+    assert {result["status"] for result in answer.json()["results"]} == {200}
+
+
+def kept(cluster: ClusterHarness, name: str) -> dict[str, str]:
+    with closing(Client(cluster.http_address(name))) as client:
+        page = until_ok(lambda: client.page(prefix="kept/", values="true", limit=1_000))
+    return {row["key"]: row["value"] for row in page.json()["keys"]}
+
+
+@contextmanager
+def committing(cli: Cli) -> Iterator[subprocess.Popen[bytes]]:
+    """`commit` in another terminal, once it shows that something is copied."""
+    with cli.started("cluster", "commit") as process:
+        try:
+            wait_said(process, b"copying")
+            yield process
+        finally:
+            process.kill()
+
+
+def wait_said(process: subprocess.Popen[bytes], words: bytes) -> None:
+    assert process.stderr is not None
+    assert any(words in line for line in process.stderr)
+
+
+def test_from_one_node_to_five_and_back_to_three_while_it_is_written_to(tmp_path: Path) -> None:
+    with ClusterHarness(tmp_path, 1) as cluster:
+        cli, first = Cli([cluster.url("n1")]), cluster.http_address("n1")
+        fill(cluster)
+        strong = Stream([first], ["strong/1", "strong/2"], timeout="30s")
+        eventual = Stream([first], ["eventual"], timeout="30s", consistency="eventual")
+        cluster.add()
+        cluster.add()
+        assert Cli([cluster.url("n2")])("cluster", "plan").code == 5
+        plan = do(cli, "join n2", "join n3")
+        assert (plan["n_before"], plan["n_after"], plan["keys"]) == (1, 3, 2 * len(VALUES))
+        assert "(one copy more)  n3  64" in cli("cluster", "plan", "-o", "table").out.decode()
+        status = Cli(cluster.endpoints[::-1])("status").json()
+        assert [node["name"] for node in status["members"] + status["candidates"]] == ["n1", "n2", "n3"]
+        assert cli("cluster", "commit", "--plan", "another").code == 4
+
+        with strong, eventual:
+            assert do(cli, f"commit --plan {plan['id']}")["state"] == "done"
+            do(cli, f"join {cluster.add()}", f"join {cluster.add('n2')}", "commit")
+            assert kept(cluster, "n5") == VALUES
+            do(Cli([cluster.url("n2")]), "leave n2", "leave n3", "commit")  # through one that leaves
+            strong.wait_acknowledged(3)
+
+        assert list(members(Cli([cluster.url("n2")]))) == ["n1", "n4", "n5"]
+        with closing(Client(cluster.http_address("n2"))) as left:
+            assert [left.call("GET", path).status for path in ("/", "/metrics", "/readyz")] == [200, 200, 503]
+        with closing(Client(cluster.http_address("n4"))) as client:
+            for stream, check in ((strong, check_strong), (eventual, check_weak)):
+                for told in stream.told.values():
+                    assert (told.unknown, told.refused) == (set(), set())
+                    check(client, told)
+        cluster.kill("n1", "n2", "n3")
+        assert kept(cluster, "n4") == VALUES
+
+
+def test_a_change_outlives_its_terminal_and_its_nodes_until_it_is_aborted(tmp_path: Path) -> None:
+    with ClusterHarness(tmp_path) as cluster:
+        cli, only_n1 = Cli(cluster.endpoints), Cli([cluster.url("n1")])
+        fill(cluster)
+        do(cli, f"join {cluster.add('n2', *CRAWLING)}")
+        with committing(cli) as interrupted:
+            interrupted.send_signal(signal.SIGINT)
+            wait_said(interrupted, b"the change goes on")
+            assert interrupted.wait() == 130
+        status = cli("status").json()
+        assert status["change"]["partitions"] == len(status["moving"]) > 0
+        assert do(cli, "plan")["state"] == "streaming"
+        assert cli("cluster", "leave", "n2").code == 4
+
+        with committing(only_n1) as picked_up:
+            cluster.kill("n1", "n4")
+            wait_said(picked_up, b"waits for: n4")
+            assert do(cli, "abort")["state"] == "aborted"
+            assert picked_up.wait() == 4
+        assert list(members(cli)) == ["n1", "n2", "n3"]
+
+        cluster.node_flags["n4"] = ()
+        cluster.spawn("n4")
+        cluster.restart("n1")
+        wait_until(lambda: cli("status").json()["candidates"], "n4 to call again", interval_s=0.5)
+        do(cli, "join n4", "commit")
+        assert kept(cluster, "n4") == VALUES
+
+
+def test_a_node_is_replaced_another_moves_and_a_lost_majority_is_given_up(tmp_path: Path) -> None:
+    with ClusterHarness(tmp_path) as cluster:
+        cli = Cli(cluster.endpoints)
+        fill(cluster)
+        cluster.kill("n3")
+        do(cli, f"replace n3 {cluster.add()}", "commit")
+        cluster.spawn("n3")
+        wait_until(lambda: "was removed" in str(cluster.unready_because("n3")), "n3 to learn that it was replaced")
+        assert Cli([cluster.url("n3")])("put", "kept/0", "woken", "--consistency", "eventual").code == 5
+
+        cluster.terminate("n4")
+        elsewhere = f"127.0.0.1:{int(cluster.peer_address('n4').rpartition(':')[2]) + 1}"
+        cluster.node_flags["n4"] = ("--peer", elsewhere)
+        cluster.spawn("n4")
+        do(cli, f"address n4 {elsewhere}", "zone n4 east", "commit")
+        cluster.wait_ready("n4")
+        assert members(cli)["n4"].items() >= {"peer": elsewhere, "zone": "east"}.items()
+        assert cli("cluster", "recover", "--accept-data-loss").code == 4
+
+        cluster.kill("n1", "n2")
+        last = Cli([cluster.url("n4")])
+        looked = last("cluster", "recover", KVSTORE_ACCEPT_DATA_LOSS="true")
+        assert (looked.code, looked.json()["forgotten"]) == (2, ["n1", "n2"])
+        assert list(members(last)) == ["n1", "n2", "n4"]
+        assert do(last, f"recover --accept-data-loss --loss {looked.json()['id']}")["is_done"]
+        assert kept(cluster, "n4") == VALUES
+
+
+def test_dev_starts_again_after_one_of_its_nodes_has_left(dev: Dev) -> None:
+    dev.start("--nodes", "2")
+    do(dev.cli(), "leave n1", "commit")
+    assert dev.end(signal.SIGINT) == 0
+
+    dev.start()
+    assert dev.cli()("put", "k", "v").code == 0
+    assert "n1 is no member" in dev.err.read_text()
+    assert f":{dev.base_port}/" not in dev.out.read_text().partition("One node is ready")[2]
