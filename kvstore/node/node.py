@@ -41,7 +41,7 @@ from kvstore.cluster.requests import (
     WriteOutcomes,
     WriteRequest,
 )
-from kvstore.cluster.tasks import Tasks, settle
+from kvstore.cluster.tasks import Tasks, settle, until
 from kvstore.config import NodeConfig
 from kvstore.http.backend import Unreachable
 from kvstore.http.server import HttpServer
@@ -61,6 +61,9 @@ EXIT_FAILED = 1
 OTHER_CLUSTER = "it belongs to another cluster"
 GC_OBJECTS = 50_000
 """Objects between two looks of the cycle collector: some a second under full load, each a few milliseconds."""
+SHUT_S, SHUT_STEP_S = 0.5, 0.005
+"""How long at most a member that returns opens no HTTP port, until it is ready: whose connection is refused asks
+another node, while a 503 is an error to him."""
 log = structlog.get_logger()
 
 
@@ -157,18 +160,24 @@ class Node:
         listen = config.peer_listen or config.peer
         self._look_where_it_stands()
         await self._transport.start(listen.host, listen.port, self.slot)
-        await self._http.start()
-        self._http_address = self._http.address
         if not self._is_new:
             await self._cluster.start()
         self._view.has_started()
+        if known is not None and self._is_member:
+            await until(lambda: not self._view.unready(), SHUT_S, SHUT_STEP_S)
+        await self._http.start()
+        self._http_address = self._http.address
         log.info("serving", http=str(config.http), peer=str(config.peer), epoch=topology.epoch, data=str(config.data))
 
     async def stop(self) -> None:
-        """Takes no new requests, finishes what was begun, closes the folder. Works after a failed start too."""
+        """Says that it is not ready, sees its clients off, hands its primaries over, closes links and folder.
+
+        Works after a failed start too.
+        """
         self._is_draining = True
         timeout_s = self._config.drain_timeout_s
         if hasattr(self, "_http"):
+            await self._http.give_notice(timeout_s)
             await self._http.stop(timeout_s)
         if hasattr(self, "_cluster"):
             await self._cluster.drain(timeout_s)

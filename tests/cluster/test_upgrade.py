@@ -1,0 +1,138 @@
+"""A cluster of the released program is upgraded while it serves, and taken back, until its members have changed."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+from typing import cast
+
+import pytest
+
+import kvstore
+from kvstore.node_process import dying_with
+from tests.cluster.client import Answer, Client, see_all
+from tests.cluster.forked import Forked
+from tests.cluster.harness import ClusterHarness, clean_environment, wait_until
+from tests.cluster.steady_load import TIMEOUT_S, SteadyLoad
+
+RELEASE = "4faefa2"
+REPOSITORY = Path(__file__).parents[2]
+
+
+class MixedCluster(ClusterHarness):
+    """Those that are in `old` start as the released program."""
+
+    def __init__(self, folder: Path, source: Path) -> None:
+        super().__init__(folder)
+        self._source = source
+        self.old = set(self.names)
+
+    def spawn(self, name: str) -> None:
+        if name not in self.old:
+            super().spawn(name)
+            return
+        with self._log(name).open("ab") as log:
+            process = subprocess.Popen(
+                [sys.executable, "-P", "-m", "cli", "serve", *self._arguments(name)],
+                env=clean_environment(PYTHONPATH=str(self._source)),
+                stdout=log,
+                stderr=log,
+                preexec_fn=dying_with(os.getpid()),  # noqa: PLW1509 - it takes no lock
+            )
+        self._processes[name] = cast(Forked, process)
+
+    def swap(self, name: str) -> None:
+        """Restarts the node as the other program."""
+        assert self.terminate(name) == 0
+        self.old ^= {name}
+        self.restart(name)
+        for observer in self.names:
+            with closing(Client(self.http_address(observer))) as client:
+                see_all({observer: client})
+
+    def change(self, method: str, what: str, **body: object) -> Answer:
+        """Asks n1 about a change of members."""
+        with closing(Client(self.http_address("n1"))) as client:
+            content = json.dumps(body).encode() if body else None
+            return client.call(method, f"/v1/cluster/{what}", content, {"Content-Type": "application/json"})
+
+
+@pytest.fixture
+def cluster(tmp_path: Path) -> Iterator[MixedCluster]:
+    """Three nodes of the release."""
+    git, source = ["git", "-C", str(REPOSITORY)], tmp_path / "release"
+    try:
+        subprocess.run([*git, "cat-file", "-e", f"{RELEASE}^{{commit}}"], check=True)
+    except (FileNotFoundError, subprocess.CalledProcessError):
+        pytest.skip(f"git has no commit {RELEASE} here, which is the released program")
+    source.mkdir()
+    archive = subprocess.check_output([*git, "archive", RELEASE, "cli", "cluster", "kvstore", "storage"])
+    subprocess.run(["tar", "-x", "-C", str(source)], input=archive, check=True)
+    with MixedCluster(tmp_path, source) as mixed:
+        yield mixed
+
+
+@pytest.mark.timeout(300)
+def test_the_release_is_upgraded_and_taken_back_until_members_change(cluster: MixedCluster) -> None:
+    before = write_every_kind(cluster)
+    # The release hands nothing over when it stops: requests may fail then, and a lock may be left to its lease.
+    load = SteadyLoad(cluster, lease_s=1.0)
+    with load.running():
+        for name in [*cluster.names, *reversed(cluster.names)]:
+            cluster.swap(name)
+            load.go_on()
+            assert read_every_kind(cluster, name) == before
+    load.assert_nothing_is_lost()
+
+    cluster.swap("n1")
+    cluster.swap("n2")
+    staged = cluster.change("POST", "replicas", replicas=2)
+    refused = cluster.change("POST", "commit") if staged.status == 200 else staged
+    assert refused.status == 409, refused
+    assert "n3" in refused.json()["detail"]
+
+    cluster.swap("n3")
+    assert cluster.change("POST", "replicas", replicas=2).status == 200
+    assert (committed := cluster.change("POST", "commit")).status < 300, committed
+    wait_until(lambda: cluster.change("GET", "progress").json()["state"] == "done", "the change to be done")
+
+    assert cluster.terminate("n3") == 0
+    database, said_before = (cluster.data("n3") / "kvstore.db").read_bytes(), cluster.log("n3")
+    cluster.old.add("n3")
+    cluster.spawn("n3")
+    assert cluster.exit_code("n3") == 1
+    said = cluster.log("n3").removeprefix(said_before)
+    assert "schema" in said
+    assert "Traceback" not in said
+    assert (cluster.data("n3") / "kvstore.db").read_bytes() == database
+    cluster.old.clear()
+    cluster.restart("n3")
+    assert read_every_kind(cluster, "n3") == before
+    load.assert_nothing_is_lost()
+
+
+def write_every_kind(cluster: MixedCluster) -> list[object]:
+    """What is there afterwards."""
+    with kvstore.connect(cluster.endpoints, timeout=TIMEOUT_S) as client:
+        client.put("old/large", bytes(range(256)) * 1_000, content_type="image/png")
+        client.put("old/weak", "v", consistency="weak", w="all")
+        client.put("old/expiring", "v", ttl=3_600)
+        client.put("old/deleted", "v")
+        client.delete("old/deleted")
+        client.vote("old/vote", "first")
+    return read_every_kind(cluster, "n1")
+
+
+def read_every_kind(cluster: MixedCluster, name: str) -> list[object]:
+    """Through that node, which takes a write that all replicas have to acknowledge, too."""
+    with kvstore.connect([cluster.url(name)], timeout=TIMEOUT_S) as client:
+        client.put(f"through/{name}", "v", w="all")
+        found = [client.get(entry.key) for entry in client.list("old/")]
+        values = [(one.key, one.value, one.version, one.content_type, one.expires_in is None) for one in found if one]
+        assert len(values) == 3
+        return [*values, client.vote("old/vote", "second").value]
