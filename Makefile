@@ -70,6 +70,7 @@ SECONDS ?= 20
 MINUTES ?= 240
 campaign: $(VENV)/.develops
 	@$(BIN)/python -m tests.protocol.campaign $$(( $(SEEDS) / 20 ))
+	@$(BIN)/python -m tests.simulation.crashes --jobs $(JOBS)
 	@$(BIN)/python -m tests.verify.whole_campaign --seeds $(SEEDS) --jobs $(JOBS) --faults $(FAULTS) \
 	  --seconds $(SECONDS) --minutes $(MINUTES)
 

@@ -96,6 +96,9 @@ def features(seed: int) -> list[str]:
     options = draw(seed)
     named = {
         "five nodes": options.nodes == 5,
+        "members that change": options.operators,
+        "two operators at once": options.operators > 1,
+        "one node at first": options.nodes == 1,
         "weak or eventual writes": options.weak_writes or options.eventual_writes,
         "values that expire": options.expiring,
         "locks": options.lockers,

@@ -93,6 +93,7 @@ class Votes:
 def judge(world: World) -> None:
     """Raises Violation for the first thing that is not as it must be."""
     world.locks.judge()
+    world.epochs.judge()
     for key, operations in sorted(world.journal.by_key().items()):
         _values_were_written(key, operations)
         _versions_are_values(world, key, operations)
@@ -151,14 +152,17 @@ def _nothing_acknowledged_is_lost(world: World, key: str, operations: list[Opera
 
 
 def _was_forgotten_by_all(world: World, key: str, one: Operation) -> bool:
-    """Whether all who acknowledged it have lost their disks since: then a weak write may be lost, and no strong one."""
+    """Whether all who acknowledged it have lost their disks since, or were given up for dead: then a weak write may be
+    lost, and no strong one. While its partition moves, a copy in each set is one copy, and one of the sets goes."""
     if not one.kind.startswith("weak"):
         return False
     assert one.end is not None
     lost = {
-        f"n{slot}" for when_s, slot, of_key in world.forgotten if when_s >= one.start and of_key in (None, key.encode())
+        f"n{host}" for when_s, host, of_key in world.forgotten if when_s >= one.start and of_key in (None, key.encode())
     }
-    return lost.issuperset(one.replicas)
+    lost |= world.epochs.given_up_since(one.start)
+    counted = [set(one.replicas) & names for names in world.epochs.outlasting(key.encode(), one.start, one.end)]
+    return any(names and lost.issuperset(names) for names in (one.replicas, *counted))
 
 
 def _fences_hold(world: World, key: str, operations: list[Operation]) -> None:

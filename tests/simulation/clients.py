@@ -87,20 +87,24 @@ class Client:
         """Key -> value and version as it last read them."""
         self.turns: dict[str, int] = {}
         """Key -> what it was told for its next try, where another wrote first."""
-        self.n = world.topology.n
+
+    @property
+    def n(self) -> int:
+        """As the newest topology has it, which the node that is asked may not know yet."""
+        return self.world.topology.n
 
     # -- asking ------------------------------------------------------------------------------------------------
 
     async def ask(
         self,
-        slot: int,
+        host: int,
         work: Callable[[ClusterNode], Coroutine[Any, Any, Any]],
         timeout_s: float,
         *,
         waits_s: float = 0.0,
     ) -> Any:
         """What the node answers; BROKEN or REFUSED."""
-        machine = self.world.machines[slot]
+        machine = self.world.machines[host]
         process = machine.process
         paused = process.life.times_paused if process is not None and not process.life.is_paused else -1
         began_s = self.loop.time()
@@ -109,18 +113,20 @@ class Client:
         if not answered.done():
             assert process is not None
             if process.life.is_alive and process.life.times_paused == paused and not waits_s:
-                raise Violation(f"{self.name} had no answer of n{slot} by its deadline, {timeout_s:g} s")
+                raise Violation(f"{self.name} had no answer of n{host} by its deadline, {timeout_s:g} s")
             answered.set_result(BROKEN)
         took_s = self.loop.time() - began_s
         if took_s > timeout_s * 1.001 + LATE_S and not waits_s and not isinstance(answered.result(), Broken):
             assert process is not None
             if process.life.times_paused == paused:
-                raise Violation(f"{self.name} was answered by n{slot} after {took_s:g} s, asked for {timeout_s:g} s")
+                raise Violation(f"{self.name} was answered by n{host} after {took_s:g} s, asked for {timeout_s:g} s")
         return answered.result()
 
     def node(self) -> int:
-        """Whom to ask."""
-        return self.random.randrange(self.options.nodes)
+        """Whom to ask: a member, or who still takes itself for one."""
+        members = self.world.members
+        some = [one for one in self.world.machines if one in members or (one.process and one.process.is_member)]
+        return self.random.choice(some).host
 
     def _new_value(self) -> str:
         self.world.values += 1
@@ -159,22 +165,22 @@ class Client:
     async def burst(self) -> None:
         """Plain writes of one key, more than its primary begins at once; now and then something else among them."""
         random = self.random
-        key, slots = f"k{random.randrange(self.options.keys)}", [self.node() for _ in range(random.choice((1, 1, 3)))]
+        key, hosts = f"k{random.randrange(self.options.keys)}", [self.node() for _ in range(random.choice((1, 1, 3)))]
         works: list[Coroutine[Any, Any, Any]] = []
         for number in range(random.randint(3, BURST_MAX)):
-            process, slot = f"{self.name}.{number}", random.choice(slots)
+            process, host = f"{self.name}.{number}", random.choice(hosts)
             other = random.random()
             if other < 0.05:
-                works.append(self.read(process, slot, key))
+                works.append(self.read(process, host, key))
             elif other < 0.1:
-                works.append(self.cas(process, slot, key))
+                works.append(self.cas(process, host, key))
             else:
-                works.append(self.write(process, slot, key, None if other > 0.95 else self._new_value()))
+                works.append(self.write(process, host, key, None if other > 0.95 else self._new_value()))
         await asyncio.gather(*works)
 
     async def batch(self) -> None:
         """Writes of several keys through one node, that go together as far as one node is their primary."""
-        random, options, slot = self.random, self.options, self.node()
+        random, options, host = self.random, self.options, self.node()
         written: list[tuple[Operation, WriteRequest]] = []
         for number, key in enumerate(random.sample(range(options.keys), random.randint(1, min(options.keys, 6)))):
             value, version = self.known.get(f"k{key}", (None, 0))
@@ -188,32 +194,32 @@ class Client:
             )
         needed = max(request.needed for _, request in written)
         requests = [replace(request, needed=needed) for _, request in written]
-        told = await self.ask(slot, lambda node: _written_together(node, requests), options.timeout_s)
+        told = await self.ask(host, lambda node: _written_together(node, requests), options.timeout_s)
         for number, (operation, request) in enumerate(written):
             outcome = told[number] if isinstance(told, list) else told
-            self._written(operation, slot, outcome, request.condition)
+            self._written(operation, host, outcome, request.condition)
 
     async def once(self, kind: str, process: str) -> None:
         """One operation."""
         random = self.random
-        key, slot = f"k{random.randrange(self.options.keys)}", self.node()
+        key, host = f"k{random.randrange(self.options.keys)}", self.node()
         if kind == "read":
-            await self.read(process, slot, key)
+            await self.read(process, host, key)
         elif kind == "weak-read":
-            await self.read(process, slot, key, level=random.choice((Level.WEAK, Level.EVENTUAL)))
+            await self.read(process, host, key, level=random.choice((Level.WEAK, Level.EVENTUAL)))
         elif kind == "listing":
-            await self.listing(process, slot)
+            await self.listing(process, host)
         elif kind == "cas":
-            await self.cas(process, slot, key)
+            await self.cas(process, host, key)
         else:
             level = {"weak": Level.WEAK, "eventual": Level.EVENTUAL}.get(kind, Level.STRONG)
             is_delete = kind == "delete" or (level is not Level.STRONG and random.random() < self.options.deletes / 10)
-            await self.write(process, slot, key, None if is_delete else self._new_value(), level=level)
+            await self.write(process, host, key, None if is_delete else self._new_value(), level=level)
 
     async def read(
         self,
         process: str,
-        slot: int,
+        host: int,
         key: str,
         *,
         level: Level = Level.STRONG,
@@ -227,39 +233,39 @@ class Client:
         operation = self.journal.begin(self.loop.time(), process, kind, key)
         request = ReadRequest(key.encode(), level, needed, timeout_s, fence)
         operation.fence = fence.number if fence is not None else 0
-        outcome = await self.ask(slot, lambda node: node.read(request), timeout_s)
+        outcome = await self.ask(host, lambda node: node.read(request), timeout_s)
         if isinstance(outcome, Found):
             record = outcome.record
             value = _text(record.value) if record is not None else None
             operation.version = record.origin if record is not None else 0
-            self._end(operation, slot, "ok", value)
+            self._end(operation, host, "ok", value)
             if level is Level.STRONG and record is not None:
                 self.known[key] = value, operation.version
         elif isinstance(outcome, BadFence):
-            raise Violation(f"{self.name}: the fence {operation.fence} was granted, and is called bad by n{slot}")
+            raise Violation(f"{self.name}: the fence {operation.fence} was granted, and is called bad by n{host}")
         else:
-            self._end(operation, slot, "fail", None, type(outcome).__name__)
+            self._end(operation, host, "fail", None, type(outcome).__name__)
             if isinstance(outcome, Conflict) and outcome.fence:
                 self.world.fences_reported.append((key, outcome.fence, operation.end or 0.0))
         return operation
 
-    async def listing(self, process: str, slot: int) -> None:
+    async def listing(self, process: str, host: int) -> None:
         """A strong listing: a strong read of every key."""
         options = self.options
         keys = [f"k{number}" for number in range(options.keys)]
         operations = [self.journal.begin(self.loop.time(), f"{process}/{key}", "read", key) for key in keys]
         request = ListRequest(b"k", None, 100, True, Level.STRONG, majority(self.n), options.timeout_s)
-        outcome = await self.ask(slot, lambda node: node.page(request), options.timeout_s)
+        outcome = await self.ask(host, lambda node: node.page(request), options.timeout_s)
         if not isinstance(outcome, Listed):
             for operation in operations:
-                self._end(operation, slot, "fail", None, type(outcome).__name__)
+                self._end(operation, host, "fail", None, type(outcome).__name__)
             return
         found = {entry.key.decode(): entry.record for entry in outcome.entries}
         for operation in operations:
             record = found.get(operation.key)
-            self._end(operation, slot, "ok", _text(record.value) if record is not None else None)
+            self._end(operation, host, "ok", _text(record.value) if record is not None else None)
 
-    async def cas(self, process: str, slot: int, key: str) -> None:
+    async def cas(self, process: str, host: int, key: str) -> None:
         """Over what was read, or where there is nothing."""
         random = self.random
         if key not in self.known or random.random() < 0.5:
@@ -269,12 +275,12 @@ class Client:
             Condition(ConditionKind.IF_VERSION, version) if value is not None else Condition(ConditionKind.IF_ABSENT)
         )
         after = None if value is not None and random.random() < 0.1 else self._new_value()
-        await self.write(process, slot, key, after, condition=condition, expected=value)
+        await self.write(process, host, key, after, condition=condition, expected=value)
 
     async def write(
         self,
         process: str,
-        slot: int,
+        host: int,
         key: str,
         value: str | None,
         *,
@@ -287,8 +293,8 @@ class Client:
         operation, request = self._begin_write(
             process, key, value, level=level, condition=condition, expected=expected, fence=fence
         )
-        outcome = await self.ask(slot, lambda node: node.write(request), self.options.timeout_s)
-        self._written(operation, slot, outcome, condition)
+        outcome = await self.ask(host, lambda node: node.write(request), self.options.timeout_s)
+        self._written(operation, host, outcome, condition)
         return operation
 
     def _begin_write(
@@ -334,13 +340,13 @@ class Client:
         )
         return operation, request
 
-    def _written(self, operation: Operation, slot: int, outcome: Any, condition: Condition) -> None:
+    def _written(self, operation: Operation, host: int, outcome: Any, condition: Condition) -> None:
         if isinstance(outcome, Written):
             self.journal.told(operation, outcome.version)
             operation.replicas = outcome.replicas
             if outcome.hinted:
-                operation.replicas = tuple(sorted({*outcome.replicas, f"n{slot}"}))
-            self._end(operation, slot, "ok", None)
+                operation.replicas = tuple(sorted({*outcome.replicas, f"n{host}"}))
+            self._end(operation, host, "ok", None)
         elif isinstance(outcome, Conflict):
             if outcome.version is not None and outcome.version == condition.version:
                 raise Violation(f"{self.name}: {operation.key} conflicts with the very version it was to replace")
@@ -349,31 +355,31 @@ class Client:
             else:
                 seen = self.journal.values.get((operation.key, outcome.version), f"?{outcome.version}")
             self.turns[operation.key] = outcome.turn
-            self._end(operation, slot, "conflict", seen, f"fence {outcome.fence}" if outcome.fence else "")
+            self._end(operation, host, "conflict", seen, f"fence {outcome.fence}" if outcome.fence else "")
             if outcome.fence:
                 self.world.fences_reported.append((operation.key, outcome.fence, operation.end or 0.0))
         elif isinstance(outcome, BadFence):
-            raise Violation(f"{self.name}: the fence {operation.fence} was granted, and is called bad by n{slot}")
+            raise Violation(f"{self.name}: the fence {operation.fence} was granted, and is called bad by n{host}")
         elif isinstance(outcome, Unknown | Broken):
             if isinstance(outcome, Unknown) and outcome.version:
                 self.journal.told(operation, outcome.version)
-            self._tell(operation, slot, "unknown")
+            self._tell(operation, host, "unknown")
         else:
             assert isinstance(outcome, Unavailable | Overloaded | NoRoom | Refused), outcome
-            self._end(operation, slot, "fail", None, type(outcome).__name__)
+            self._end(operation, host, "fail", None, type(outcome).__name__)
 
-    def _end(self, operation: Operation, slot: int, outcome: str, seen: str | None, why: str = "") -> None:
+    def _end(self, operation: Operation, host: int, outcome: str, seen: str | None, why: str = "") -> None:
         self.journal.end(self.loop.time(), operation, outcome, seen)
-        self._tell(operation, slot, f"{outcome} {seen if operation.kind.endswith('read') or seen else ''} {why}")
+        self._tell(operation, host, f"{outcome} {seen if operation.kind.endswith('read') or seen else ''} {why}")
 
-    def _tell(self, operation: Operation, slot: int, said: str) -> None:
+    def _tell(self, operation: Operation, host: int, said: str) -> None:
         one = operation
         what = f"{one.kind} {one.key}" + (
             f" {one.expected}->{one.value}" if one.kind == "cas" else f" {one.value or ''}"
         )
         fence = f" fence {one.fence}" if one.fence else ""
         self.world.trace.note(
-            self.loop.time(), f"{one.process} at n{slot} since {one.start:.4f}: {what}{fence}: {said} ({one.version})"
+            self.loop.time(), f"{one.process} at n{host} since {one.start:.4f}: {what}{fence}: {said} ({one.version})"
         )
 
 
@@ -388,19 +394,19 @@ class Holder(Client):
     async def once_locked(self) -> None:
         """One lock, from asking to letting go."""
         world, random, options, loop = self.world, self.random, self.options, self.loop
-        lock, slot, ttl_s = f"l{random.randrange(2)}", self.node(), random.choice((1.0, 2.0, 5.0))
+        lock, host, ttl_s = f"l{random.randrange(2)}", self.node(), random.choice((1.0, 2.0, 5.0))
         world.values += 1
         token = token_digest(f"{self.name}/{world.values}")
         wish, wait_s = Wish(self.name, token, int(ttl_s * 1000)), random.choice((0.0, 0.0, 2.0, 8.0))
         connection, began_s = Connection(), loop.time()
         asked = world.journal.moment(began_s)
         outcome = await self.ask(
-            slot,
+            host,
             lambda node: node.locks.acquire(lock, wish, wait_s, options.timeout_s, connection),
             options.timeout_s,
             waits_s=wait_s + 3 * options.timeout_s + 1.0,  # it may be renewed, and looked at, before it is told
         )
-        world.trace.note(loop.time(), f"{self.name} at n{slot}: acquires {lock}: {outcome!r}")
+        world.trace.note(loop.time(), f"{self.name} at n{host}: acquires {lock}: {outcome!r}")
         if not isinstance(outcome, LockGranted):
             connection.is_here = False  # its node may be gone, or paused: nobody calls back into it from here
             return
@@ -453,9 +459,9 @@ class Holder(Client):
 
     async def _renew(self, lock: str, token: bytes) -> Any:
         timeout_s = self.options.timeout_s
-        slot = self.node()
-        renewed = await self.ask(slot, lambda node: node.locks.renew(lock, token, timeout_s), timeout_s, waits_s=1.0)
-        self.world.trace.note(self.loop.time(), f"{self.name} at n{slot}: renews {lock}: {renewed!r}")
+        host = self.node()
+        renewed = await self.ask(host, lambda node: node.locks.renew(lock, token, timeout_s), timeout_s, waits_s=1.0)
+        self.world.trace.note(self.loop.time(), f"{self.name} at n{host}: renews {lock}: {renewed!r}")
         return renewed
 
 
@@ -471,18 +477,18 @@ class Voter(Client):
         """One proposal, or one look."""
         world, random, timeout_s = self.world, self.random, self.options.timeout_s
         world.values += 1
-        name, slot = f"q{world.values // 8}", self.node()
+        name, host = f"q{world.values // 8}", self.node()
         if random.random() < 0.3:
             name = f"q{random.randrange(world.values // 8 + 1)}"
             was_decided = name in world.votes.winners
-            told = await self.ask(slot, lambda node: node.locks.decision(name, timeout_s), timeout_s, waits_s=1.0)
+            told = await self.ask(host, lambda node: node.locks.decision(name, timeout_s), timeout_s, waits_s=1.0)
             if told is None or isinstance(told, Decision):
                 winner = told.winner.candidate if told is not None else None
                 world.votes.seen(name, winner, self.name, was_decided=was_decided)
             return
         proposal = Proposal(f"{self.name}/{world.values}", b"1")
-        voted = await self.ask(slot, lambda node: node.locks.propose(name, proposal, timeout_s), timeout_s, waits_s=1.0)
-        world.trace.note(self.loop.time(), f"{self.name} at n{slot}: votes in {name}: {voted!r}")
+        voted = await self.ask(host, lambda node: node.locks.propose(name, proposal, timeout_s), timeout_s, waits_s=1.0)
+        world.trace.note(self.loop.time(), f"{self.name} at n{host}: votes in {name}: {voted!r}")
         if isinstance(voted, Voted):
             world.votes.voted(name, proposal.candidate, voted)
 

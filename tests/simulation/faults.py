@@ -8,12 +8,14 @@ those alone.
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Generator, Iterable
+from collections.abc import Callable, Collection, Generator, Iterable
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from time import process_time
 from typing import Any
 from unittest.mock import patch
+
+from msgspec import structs
 
 from kvstore.cluster.ballot_clock import BallotClock
 from kvstore.cluster.coordination.coordinator import _Reading
@@ -21,11 +23,15 @@ from kvstore.cluster.coordination.writing.batch import Batch, tell
 from kvstore.cluster.coordination.writing.forwarding import Forwarding
 from kvstore.cluster.coordination.writing.primary import Primary
 from kvstore.cluster.locks.lock_state import LockState, acquired, released
+from kvstore.cluster.membership.epochs import turned_back
+from kvstore.cluster.membership.topology import Move, Phase, Topology
+from kvstore.cluster.moving.register import Cell, TopologyRegister
 from kvstore.cluster.protocol.acceptor import Acceptor, newest
 from kvstore.cluster.protocol.changes import Put
 from kvstore.cluster.protocol.messages import Accept, Accepted, Answer, Lost
 from kvstore.cluster.protocol.prepared import Prepared, PreparedBallots
 from kvstore.cluster.protocol.proposer import Proposer
+from kvstore.cluster.protocol.quorum import Joint
 from kvstore.cluster.protocol.reader import Agreed, StrongRead
 from kvstore.cluster.protocol.steps import Answers
 from kvstore.cluster.repair.amnesia.recollection import Recollection
@@ -34,13 +40,15 @@ from kvstore.cluster.repair.floors.raising import Floors
 from kvstore.cluster.repair.hints import Hints
 from kvstore.cluster.replica.key_filter import KeyFilter
 from kvstore.cluster.replica.replica import Replica
+from kvstore.cluster.replica.whole_partitions import WholePartitions
 from kvstore.cluster.requests import Unavailable
 from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record, ReplicaState
+from tests.simulation import scenes
 from tests.simulation.journal import Violation
 from tests.simulation.loop import WALL_START_MS
 from tests.simulation.options import Options
-from tests.simulation.world import run_seed
+from tests.simulation.world import Script, run_seed
 
 SEEDS_MAX = 150
 """Within so many seeds each must be caught."""
@@ -56,6 +64,7 @@ class Fault:
     """What becomes of it."""
     patches: Callable[[], list[Any]]
     options: Options
+    script: Script | None = None
 
 
 ROUGH = Options(
@@ -236,6 +245,40 @@ def _sees_no_higher_fence(base: Record | None, fence: Any) -> int:
     return 0
 
 
+# -- members -----------------------------------------------------------------------------------------------------
+
+
+def _old_set_alone(self: Joint, slots: Collection[int]) -> int:
+    return len(self.sets[0].intersection(slots))
+
+
+async def _commit_unasked(self: TopologyRegister, topology: Topology, function: Any = lambda cell: cell) -> Cell:
+    if topology.move is None and (following := function(await _change(self, topology)).following):
+        self._learn(following)
+    return await _change(self, topology, function)
+
+
+_change = TopologyRegister.change
+
+
+def _is_not_over(self: Move) -> bool:
+    return self.phase not in (Phase.DONE, Phase.RETURNING, Phase.ABORTED)
+
+
+def _turned_back_from_anywhere(topology: Topology) -> Topology:
+    move = topology.move
+    if move.phase is Phase.SWITCHED:
+        electorate = tuple(slot for slot in topology.by_slot if slot not in move.joining)
+        before = structs.replace(move, placement=topology.homes, electorate=electorate)
+        topology = structs.replace(topology, placement=move.placement, last_move=before)
+    return turned_back(topology)
+
+
+async def _drop_nothing(self: WholePartitions, partition: int, limit: int) -> int:
+    return 0
+
+
+_MOVING = replace(scenes.ONE, spares=3, operators=1, changes_rate=2.0, clients=4, think_s=0.2, duration_s=8.0)
 _LOCKS = replace(ROUGH, clients=1, lockers=5, think_s=0.2, fenced=0.6, late_holders=0.6, duration_s=15.0, lost=0.0)
 _FLOORS = replace(
     ROUGH,
@@ -287,7 +330,7 @@ FAULTS = (
         "an answer waits for the commit of what it shows",
         "what was acknowledged is gone when the power is",
         lambda: [patch.object(Replica, "_reply", _reply_at_once)],
-        KILLED,
+        replace(KILLED, commit_s=0.1, keys=4, kill_all=1.0, weak_writes=3.0),
     ),
     Fault(
         "keys-on-disk-taken-for-new",
@@ -479,6 +522,66 @@ FAULTS = (
         lambda: [patch("kvstore.cluster.protocol.changes.highest_seen", _sees_no_higher_fence)],
         _LOCKS,
     ),
+    Fault(
+        "finish-without-both-majorities",
+        "while a partition moves, a vote has to be won among its new replicas, too",
+        "a write that came behind the stream is lost",
+        lambda: [patch.object(Joint, "__call__", _old_set_alone)],
+        scenes.ONE,
+        scenes.write_behind_the_stream,
+    ),
+    Fault(
+        "vote-before-the-stream-is-whole",
+        "the new replicas alone count only once they have all",
+        "keys are gone",
+        lambda: [patch("kvstore.cluster.moving.readiness.is_streamed", lambda *_: True)],
+        _MOVING,
+    ),
+    Fault(
+        "late-accept-of-a-removed-node",
+        "what comes under an epoch before the last is refused",
+        "a node that was given up wakes up, and its vote makes a majority that is none any more",
+        lambda: [
+            patch.object(Topology, "serves", lambda *_: True),
+            patch("kvstore.cluster.link.frames.may_be_behind", lambda _: True),
+        ],
+        scenes.THREE,
+        scenes.wake_up_the_replaced,
+    ),
+    Fault(
+        "two-commits-at-once",
+        "a majority of the members decides which change begins",
+        "two topologies have one epoch",
+        lambda: [patch.object(TopologyRegister, "change", _commit_unasked)],
+        scenes.THREE,
+        scenes.commit_twice,
+    ),
+    Fault(
+        "abort-after-the-last-step",
+        "once the new replicas alone have counted, there is no way back",
+        "what they alone have taken is lost",
+        lambda: [
+            patch.object(Move, "may_abort", property(_is_not_over)),
+            patch("kvstore.cluster.membership.epochs.turned_back", _turned_back_from_anywhere),
+        ],
+        scenes.ONE,
+        scenes.abort_after_the_last_step,
+    ),
+    Fault(
+        "abort-beside-the-last-step",
+        "a topology that may have been chosen is not overwritten",
+        "some nodes go on, and others go back",
+        lambda: [patch.object(TopologyRegister, "changed", lambda _, cell, function: function(cell))],
+        scenes.THREE,
+        scenes.abort_beside_the_last_step,
+    ),
+    Fault(
+        "moved-rows-kept",
+        "a replica drops the partitions that it holds no longer",
+        "their room is never given back",
+        lambda: [patch.object(WholePartitions, "drop", _drop_nothing)],
+        _MOVING,
+    ),
 )
 BY_NAME = {fault.name: fault for fault in FAULTS}
 
@@ -504,7 +607,7 @@ def catch(fault: Fault, seeds_max: int = SEEDS_MAX) -> Caught | None:
             stack.enter_context(one)
         for seed in range(seeds_max):
             try:
-                run_seed(seed, fault.options)
+                run_seed(seed, fault.options, script=fault.script)
             except Violation as violation:
                 if "TypeError" in str(violation) or "AttributeError" in str(violation):
                     raise TypeError(f"{fault.name} does not fit the code any more: {violation}") from violation

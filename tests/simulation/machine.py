@@ -10,15 +10,21 @@ import asyncio
 from collections.abc import Callable, Coroutine
 from copy import deepcopy
 from random import Random
+from types import SimpleNamespace
 from typing import Any, TypeVar
 
+from kvstore.addresses import Address
+from kvstore.cluster.link.frames import Home
 from kvstore.cluster.link.handshake import PROTOCOL_VERSION, Identity
+from kvstore.cluster.membership.topology import Member, Topology, decode_topology, encode_topology
+from kvstore.cluster.moving.entering import SLOT, TOPOLOGY, facts_of_admission
 from kvstore.cluster.node import ClusterNode
 from kvstore.cluster.tasks import Tasks
-from kvstore.storage.engine import Batch
+from kvstore.node.joining import Joining
+from kvstore.storage.engine import Batch, StorageError
 from kvstore.storage.group_commit import GroupCommit
 from tests.simulation.loop import WALL_START_MS, Life, SimulationLoop
-from tests.simulation.network import Network, SimulatedTransport
+from tests.simulation.network import ADDRESS, FIRST_PORT, Network, SimulatedTransport
 from tests.simulation.options import Options
 from tests.storage.memory_engine import MemoryEngine, MemoryFolder
 
@@ -80,29 +86,52 @@ class Process:
     def __init__(self, machine: Machine, engine: Disk, random: Random, *, is_copy: bool = False) -> None:
         """is_copy: it works on a copy of the machine's folder, elsewhere: nobody reaches it at the node's address."""
         self.is_copy = is_copy
-        self.machine, self.slot, self.engine = machine, machine.slot, engine
-        world = machine.network
-        self.life = Life(f"n{machine.slot}", world.loop)
+        self.machine, self.host, self.engine = machine, machine.host, engine
+        self.life = Life(machine.name, machine.network.loop)
         self.clock = machine.clock
         self.tasks = OwnTasks()
-        self.transport = SimulatedTransport(world, machine.slot, machine.clock, random)
+        self.transport = SimulatedTransport(machine.network, machine.host, machine.clock, random)
         self.transport.process = self
         run = f"{engine.incarnation}.{random.getrandbits(64):x}"
-        topology = world.topology
-        self.identity = Identity(PROTOCOL_VERSION, topology.cluster_id, topology.by_slot[self.slot].name, run, "", "")
+        self.slot, self.topology = -1, machine.first
+        self.identity = Identity(PROTOCOL_VERSION, self.topology.cluster_id, machine.name, run, "", "")
         self.calls: dict[int, asyncio.Future[Any]] = {}
         self.random = random
         self.is_serving = False
         self.node: ClusterNode
 
-    async def run(self) -> None:
+    @property
+    def is_member(self) -> bool:
+        """Whether it takes itself for one."""
+        return self.slot in self.topology.by_slot
+
+    @property
+    def is_outside(self) -> bool:
+        """Whether it turns applications away, for it is no member, or about to be none."""
+        return not self.is_member or (self.topology.is_ending and self.slot in self.topology.leaving)
+
+    async def run(self, admitted_to: Topology | None) -> None:
         """Starts the node, as kvstore/node/node.py does. In its own life."""
-        await self.engine.open()
-        commits = GroupCommit(self.engine, self._commit_failed)
-        options, topology = self.machine.options, self.machine.network.topology
+        engine, name, options = self.engine, self.machine.name, self.machine.options
+        await engine.open()
+        commits = self._commits = GroupCommit(engine, self._commit_failed)
+        if admitted_to is not None:
+            try:
+                await engine.write(Batch(facts=facts_of_admission(admitted_to, admitted_to.by_name[name].slot)))
+            except StorageError as error:
+                self._commit_failed(error)
+                return
+        if TOPOLOGY in engine.facts:
+            self.topology = decode_topology(engine.facts[TOPOLOGY])
+        elif self.machine.joins:
+            await self._wait_for_admission(None)
+            return
+        else:
+            commits.set_fact(TOPOLOGY, encode_topology(self.topology))
+        self.slot = int(engine.facts.get(SLOT) or self.topology.by_name[name].slot)
         self.node = ClusterNode(
             slot=self.slot,
-            topology=lambda: topology,
+            topology=lambda: self.topology,
             engine=self.engine,
             commits=commits,
             transport=self.transport,
@@ -115,14 +144,72 @@ class Process:
             disk_reserve_bytes=RESERVE_BYTES,
             anti_entropy_interval_s=options.anti_entropy_interval_s,
             purge_after_s=options.purge_after_s,
+            move_bytes_per_s=options.move_bytes_per_s,
+            enter=self._enter,
+        )
+        self.home = Home(
+            identity=lambda: self.identity,
+            secret=b"",
+            clock=self.clock,
+            random=self.random,
+            topology=lambda: self.topology,
+            admit=lambda name, zone: None,
+            on_request=self.node.on_request,
+            why_refuse=self._why_refuse,
+            mark=self.node.recollection.mark,
+            on_replies=self.node.recollection.peers.told,
+            learn=self.node.learn,
+            on_knock=self._on_knock,
         )
         commits.start()
         await self.node.load()
         if not self.is_copy:
-            self.machine.network.processes[self.slot] = self
+            self.machine.network.processes[self.host] = self
+        self._look_where_it_stands()
         self.transport.start()
         await self.node.start()
         self.is_serving = True
+
+    async def stop(self, admitted_to: Topology | None = None) -> None:
+        """Ends in good order, and the next process takes its place. In its own life."""
+        was_serving, self.is_serving = self.is_serving, False
+        if was_serving:
+            await self.node.drain(self.machine.options.timeout_s)
+            await self._commits.wait(self._commits.ticket)
+        self.machine.network.loop.call_soon(self.machine.succeed, self, admitted_to, context=self.machine.outside)
+
+    def _enter(self, topology: Topology) -> None:
+        was_member = self.is_member
+        self.transport.meet(topology)
+        self.topology = topology
+        if not self.is_copy:
+            self.machine.entered(self.machine, topology)
+        if was_member:
+            self._look_where_it_stands()
+
+    def _look_where_it_stands(self) -> None:
+        if self.is_outside:
+            self.node.locks.desk.stop_waiting("this node leaves")
+        if not self.is_member:
+            self.tasks.spawn(self._wait_for_admission(self.topology), "wait to be admitted")
+
+    async def _wait_for_admission(self, known: Topology | None) -> None:
+        if not self.is_copy:
+            peers = [Address(ADDRESS, FIRST_PORT + host) for host in range(self.machine.options.hosts)]
+            config = SimpleNamespace(
+                name=self.machine.name, reached_at=peers[self.host], join=peers, cluster_secret=b""
+            )
+            await self.stop(await Joining(config, lambda: self.identity).admitted(known))
+
+    def _on_knock(self, cluster: str, candidate: Member) -> str | None:
+        if not self.is_member:
+            return "it is no member itself"
+        self.node.admin.called(candidate)
+        return None
+
+    def _why_refuse(self, name: str) -> str | None:
+        member = self.topology.by_name.get(name)
+        return None if member is None else self.node.why_refuse(member.slot)
 
     def _commit_failed(self, error: BaseException) -> None:
         # Not here: the process is killed from outside of it.
@@ -133,8 +220,13 @@ class Process:
 class Machine:
     """One machine of the cluster."""
 
-    def __init__(self, network: Network, slot: int, options: Options, random: Random) -> None:
-        self.network, self.slot, self.options, self.random = network, slot, options, random
+    def __init__(self, network: Network, host: int, first: Topology, options: Options, random: Random) -> None:
+        """first: the topology that the cluster began with."""
+        self.network, self.host, self.options, self.random = network, host, options, random
+        self.name, self.first = f"n{host}", first
+        self.joins = self.name not in first.by_name
+        """Whether it is started with --join, and not with the first members."""
+        self.stays_dead = False
         drift = (random.random() * 2 - 1) * options.drift
         skew_ms = (random.random() * 2 - 1) * options.skew_s * 1000
         self.clock = SimulatedClock(network.loop, skew_ms, drift, random.random() * 1e6)
@@ -147,21 +239,28 @@ class Machine:
         self.outside = Life("the world", network.loop).context
         self.forgot_s: list[float] = []
         """When it lost its memory, or some of it."""
-        self.told: Callable[[int, Batch], None] = lambda slot, batch: None
+        self.told: Callable[[Machine, Batch], None] = lambda machine, batch: None
+        self.entered: Callable[[Machine, Topology], None] = lambda machine, topology: None
 
     def new_folder(self) -> MemoryFolder:
         """An empty one."""
         return MemoryFolder(incarnation=f"{self.random.getrandbits(128):032x}")
 
-    def start(self, folder: MemoryFolder | None = None) -> None:
-        """Begins to run on its folder, or on that one from now on."""
+    def start(self, admitted_to: Topology | None = None) -> None:
+        """Begins to run on its folder, unless it stays dead."""
         assert self.process is None
-        if folder is not None:
-            self.folder = folder
+        if self.stays_dead:
+            return
         engine = Disk(self.folder, commit_delay=self._commit_delay)
         engine.machine = self
         process = self.process = Process(self, engine, Random(self.random.getrandbits(64)))
-        self.network.loop.create_task(self._run(process), context=process.life.context)
+        self.network.loop.create_task(self._run(process, admitted_to), context=process.life.context)
+
+    def succeed(self, process: Process, admitted_to: Topology | None) -> None:
+        """That process has stopped."""
+        if self.process is process:
+            self.kill("it has stopped" if admitted_to is None else "it begins anew as a member")
+            self.start(admitted_to)
 
     def start_copy(self) -> Process:
         """A second process works on a copy of the folder, with the node's name and all that it knows."""
@@ -170,18 +269,18 @@ class Machine:
         self.network.loop.create_task(self._run(process), context=process.life.context)
         return process
 
-    async def _run(self, process: Process) -> None:
+    async def _run(self, process: Process, admitted_to: Topology | None = None) -> None:
         try:
-            await process.run()
+            await process.run(admitted_to)
         except Exception as error:
-            self.network.loop.caught.append(f"n{self.slot} can't start: {error!r}")
+            self.network.loop.caught.append(f"{self.name} can't start: {error!r}")
 
     async def _commit_delay(self) -> None:
         await asyncio.sleep(self.commit_s * (0.5 + self.random.random()))
 
     def committed(self, batch: Batch) -> None:
         """A transaction of its process is on disk."""
-        self.told(self.slot, batch)
+        self.told(self, batch)
 
     def kill(self, why: str, *, is_told: bool = True) -> None:
         """The process ends here and now. is_told: its kernel lives, and tells its peers."""
@@ -190,15 +289,15 @@ class Machine:
             return
         self.process = None
         network = self.network
-        network.processes.pop(self.slot, None)
-        network.trace.note(network.loop.time(), f"n{self.slot} killed: {why}")
+        network.processes.pop(self.host, None)
+        network.trace.note(network.loop.time(), f"{self.name} killed: {why}")
         process.life.kill()
         process.engine.crash()
         for peer in network.processes.values():
-            link = network.links[self.slot, peer.slot]
+            link = network.links[self.host, peer.host]
             if is_told and not link.is_cut:
                 after_s = network.delay_s(link)
-                network.loop.call_later(after_s, peer.transport.target_died, self.slot, context=peer.life.context)
+                network.loop.call_later(after_s, peer.transport.target_died, self.host, context=peer.life.context)
         calls, process.calls = process.calls, {}
         for answered in calls.values():
             if not answered.done():
@@ -216,7 +315,7 @@ class Machine:
         """A client's request to the process that runs here: what it answers, or what becomes of the connection."""
         loop, process = self.network.loop, self.process
         answered: asyncio.Future[Any] = loop.create_future()
-        if process is None or not process.is_serving:
+        if process is None or not process.is_serving or process.is_outside:
             answered.set_result(REFUSED)
             return answered
         number = next(loop.numbers)
@@ -228,7 +327,7 @@ class Machine:
             if answered.done():
                 return
             if done.cancelled() or done.exception() is not None:
-                loop.caught.append(f"n{self.slot} failed a request: {done!r}")
+                loop.caught.append(f"{self.name} failed a request: {done!r}")
                 answered.set_result(BROKEN)
             else:
                 answered.set_result(done.result())

@@ -11,10 +11,13 @@ for what never left. What a TCP connection does when packets are lost is a delay
     doubled      requests to a replica arrive a second time, later: no real connection does that, but the protocol
                  must bear it. Not those to a primary or a keeper: a write has one proposer (docs/protocol.md)
     overtaking   frames have each a delay of its own, in place of their order
+
+Links lead between hosts: the machines by their numbers, which their names and ports tell. Slots come and go.
 """
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from random import Random
@@ -23,23 +26,25 @@ from typing import Any, Protocol
 from kvstore.cluster.clock import Clock
 from kvstore.cluster.link import handshake
 from kvstore.cluster.link.connections import LOST_SENT, LOST_UNSENT, RETRY_S_MAX, RETRY_S_MIN, SILENCE_S_MAX, OnAnswer
-from kvstore.cluster.link.frames import Replies, Requests, decode_replies, decode_requests, encode
+from kvstore.cluster.link.frames import Home, Replies, Requests, decode_replies, decode_requests, encode
 from kvstore.cluster.link.handshake import Identity
+from kvstore.cluster.link.knocking import KNOCK_S
 from kvstore.cluster.membership.failure_detector import HEARTBEAT_INTERVAL_S, FailureDetector
-from kvstore.cluster.membership.topology import Topology
+from kvstore.cluster.membership.topology import Member, Topology, encode_topology
 from kvstore.cluster.node import ClusterNode
 from kvstore.cluster.protocol.messages import (
     Accept,
     AcceptMany,
     DigestRead,
+    OnTopology,
     Prepare,
     PrepareMany,
     Read,
     Reply,
     Request,
-    Unfit,
+    UnderEpoch,
+    WrongEpoch,
     has_more,
-    is_harmless,
 )
 from kvstore.cluster.tasks import safely
 from tests.simulation.loop import Life, SimulationLoop
@@ -47,7 +52,13 @@ from tests.simulation.trace import Trace
 
 LOSS_S_MAX = 4.0
 DOUBLED_S_MAX = 3.0
-_MAY_COME_TWICE = (Read, DigestRead, Prepare, PrepareMany, Accept, AcceptMany)
+_MAY_COME_TWICE = (Read, DigestRead, Prepare, PrepareMany, Accept, AcceptMany, UnderEpoch, OnTopology)
+ADDRESS, FIRST_PORT = "127.0.0.1", 7100
+
+
+def host_of(name: str) -> int:
+    """The number of the machine that the node of this name runs on."""
+    return int(name[1:])
 
 
 @dataclass
@@ -68,7 +79,10 @@ class Weather:
 class Process(Protocol):
     """What the network needs of a running node."""
 
+    host: int
     slot: int
+    topology: Topology
+    home: Home
     life: Life
     clock: Clock
     node: ClusterNode
@@ -91,14 +105,11 @@ class Link:
 class Network:
     """All links, and who runs where."""
 
-    def __init__(
-        self, loop: SimulationLoop, random: Random, trace: Trace, topology: Topology, weather: Weather
-    ) -> None:
-        self.loop, self.random, self.trace, self.topology, self.weather = loop, random, trace, topology, weather
-        slots = [member.slot for member in topology.members]
-        self.links = {(one, other): Link() for one in slots for other in slots if one != other}
+    def __init__(self, loop: SimulationLoop, random: Random, trace: Trace, hosts: int, weather: Weather) -> None:
+        self.loop, self.random, self.trace, self.weather = loop, random, trace, weather
+        self.links = {(one, other): Link() for one in range(hosts) for other in range(hosts) if one != other}
         self.processes: dict[int, Process] = {}
-        """Those that run, by slot."""
+        """Those that run, by host."""
         self.asked: Callable[[Request], None] = lambda request: None
         """Told of whatever a node asks of a replica, its own or another's."""
         self.frames = 0
@@ -110,6 +121,13 @@ class Network:
     def cut(self, source: int, target: int) -> None:
         """From now on nothing gets from the one to the other."""
         self.links[source, target].is_cut = True
+
+    def isolate(self, host: int) -> list[tuple[int, int]]:
+        """Cuts all its links; which they are."""
+        pairs = [pair for pair in self.links if host in pair]
+        for pair in pairs:
+            self.cut(*pair)
+        return pairs
 
     def heal(self, source: int, target: int) -> None:
         """It does again, also what was sent meanwhile, unless its connection was given up."""
@@ -141,6 +159,21 @@ class Network:
             arrival_s = link.last_arrival_s = max(arrival_s, link.last_arrival_s)
         self.loop.call_at(arrival_s, deliver, *arguments, context=life.context)
 
+    async def knock(
+        self, address: str, port: int, identity: Identity, secret: bytes, waits_at: tuple[str, int]
+    ) -> Topology | str:
+        """In place of that of cluster/link/knocking.py."""
+        source, host = host_of(identity.name), port - FIRST_PORT
+        target = self.processes.get(host)
+        if target is None:
+            return "nobody listens there"
+        if target.life.is_paused or not self.is_open(source, host):
+            await asyncio.sleep(KNOCK_S)
+            return "it does not answer in time"
+        told = target.home.on_knock(identity.cluster_id, Member(identity.name, -1, *waits_at)) or target.topology
+        await asyncio.sleep(min(4 * self.delay_s(self.links[host, source]), KNOCK_S))
+        return told
+
     def delay_s(self, link: Link) -> float:
         """How long the next frame takes."""
         weather, random = self.weather, self.random.random
@@ -153,10 +186,11 @@ class Network:
 class Connection:
     """From a process to another one. Its ends are in two lives; nothing but frames passes between them."""
 
-    def __init__(self, network: Network, source: SimulatedTransport, target: Process) -> None:
-        self._network, self._source, self._target = network, source, target
-        self._out = network.links[source.slot, target.slot]
-        self._back = network.links[target.slot, source.slot]
+    def __init__(self, network: Network, source: SimulatedTransport, target: Process, slot: int) -> None:
+        """slot: in which the source takes the target to be."""
+        self._network, self._source, self._target, self._slot = network, source, target, slot
+        self._out = network.links[source.host, target.host]
+        self._back = network.links[target.host, source.host]
         self._numbers = 0
         self._in_flight: dict[int, OnAnswer] = {}
         self._requests: list[tuple[int, Request]] = []
@@ -172,21 +206,24 @@ class Connection:
         self._numbers += 1
         self._in_flight[self._numbers] = on_answer
         if not self._requests:
-            self._network.loop.call_soon(self._flush_requests)
+            self._network.loop.call_soon(self.flush)
         self._requests.append((self._numbers, request))
 
-    def _flush_requests(self) -> None:
+    def flush(self) -> None:
+        """Sends what is queued, under the epoch in which it was."""
         items, self._requests = self._requests, []
-        network, topology = self._network, self._network.topology
-        if not self.is_up:
+        network, topology = self._network, self._source.process.topology
+        if not self.is_up or not items:
             return
         sent_ms = int(self._source.clock.monotonic_s() * 1000)
         target = self._target.life
         if not target.is_alive:
-            if self._target.slot in network.processes and network.is_open(self._source.slot, self._target.slot):
+            if self._target.host in network.processes and network.is_open(self._source.host, self._target.host):
                 self._network.loop.call_later(network.delay_s(self._out) * 2, self.end)  # nobody knows this connection
             return
-        frame = encode(Requests(topology.epoch, topology.fingerprint, sent_ms, items))
+        # A real connection tells it once, for its frames neither vanish nor overtake one another.
+        news = encode_topology(topology) if topology.epoch > self._target.topology.epoch else b""
+        frame = encode(Requests(topology.epoch, topology.fingerprint, sent_ms, items, news))
         weather, random = network.weather, network.random
         if weather.lost and random.random() < weather.lost:
             self._lose([number for number, _ in items])
@@ -199,7 +236,7 @@ class Connection:
         if weather.doubled and random.random() < weather.doubled:
             again = [item for item in items if isinstance(item[1], _MAY_COME_TWICE)]
             if again:
-                frame = encode(Requests(topology.epoch, topology.fingerprint, sent_ms, again))
+                frame = encode(Requests(topology.epoch, topology.fingerprint, sent_ms, again, news))
                 after_s = random.random() ** 3 * DOUBLED_S_MAX
                 network.loop.call_later(after_s, self._requests_arrive, frame, context=target.context)
 
@@ -212,7 +249,7 @@ class Connection:
         for number in numbers:
             on_answer = self._in_flight.pop(number, None)
             if on_answer is not None:
-                safely(on_answer, self._target.slot, LOST_SENT)
+                safely(on_answer, self._slot, LOST_SENT)
 
     def end(self) -> None:
         """It breaks."""
@@ -220,7 +257,7 @@ class Connection:
             return
         self.is_up = False
         waiting, self._in_flight = self._in_flight, {}
-        loop, slot = self._network.loop, self._target.slot
+        loop, slot = self._network.loop, self._slot
         for on_answer in waiting.values():
             loop.call_soon(on_answer, slot, LOST_SENT)
         self._source.ended(slot, self)
@@ -228,13 +265,15 @@ class Connection:
     def _replies_arrive(self, frame: bytes) -> None:
         if not self.is_up:
             return
-        network, slot = self._network, self._target.slot
-        network.trace.frame(network.loop.time(), slot, self._source.slot, frame)
+        network, slot = self._network, self._slot
+        network.trace.frame(network.loop.time(), self._target.host, self._source.host, frame)
         self.heard_s = network.loop.time()
         self._source.heard(slot)
         replies = decode_replies(frame)
         self._source.process.node.recollection.peers.told(slot, replies.boot, replies.commit_sequence)
         for number, reply in replies.items:
+            if type(reply) is WrongEpoch:
+                self._source.process.home.hear_of(reply.topology)
             on_answer = self._in_flight.get(number) if has_more(reply) else self._in_flight.pop(number, None)
             if on_answer is not None:
                 safely(on_answer, slot, reply)
@@ -242,16 +281,10 @@ class Connection:
     # -- in the life of the target -----------------------------------------------------------------------------
 
     def _requests_arrive(self, frame: bytes) -> None:
-        network, node, source = self._network, self._target.node, self._source.slot
-        network.trace.frame(network.loop.time(), source, self._target.slot, frame)
+        network, source = self._network, self._source.process
+        network.trace.frame(network.loop.time(), source.host, self._target.host, frame)
         requests = decode_requests(frame)
-        age_ms = self._age_ms(requests.sent_ms)
-        reason = node.why_refuse(source)
-        for number, request in requests.items:
-            if reason is not None and not is_harmless(request):
-                self._respond(number, Unfit(reason))
-            else:
-                safely(node.on_request, request, age_ms, self._respond, number)
+        self._target.home.hand_on(requests, source.identity.name, self._age_ms(requests.sent_ms), self._respond)
 
     def _age_ms(self, sent_ms: int) -> int:
         """How much longer this frame took than the fastest one, as cluster/link/connections.py has it."""
@@ -270,7 +303,7 @@ class Connection:
         network, source = self._network, self._source.process.life
         if not source.is_alive or not self.is_up:
             return
-        frame = encode(Replies(network.topology.epoch, items, *self._target.node.recollection.mark()))
+        frame = encode(Replies(self._target.topology.epoch, items, *self._target.node.recollection.mark()))
         weather, random = network.weather, network.random
         if weather.lost and random.random() < weather.lost:
             after_s = random.random() ** 2 * LOSS_S_MAX
@@ -285,22 +318,35 @@ class SimulatedTransport:
     process: Process
     """Set before the process begins."""
 
-    def __init__(self, network: Network, slot: int, clock: Clock, random: Random) -> None:
-        self._network, self.slot, self.clock, self._random = network, slot, clock, random
+    def __init__(self, network: Network, host: int, clock: Clock, random: Random) -> None:
+        self._network, self.host, self.clock, self._random = network, host, clock, random
+        self.slot = -1
+        self._peers: dict[int, int] = {}
+        """The hosts that it dials, by slot."""
         self._connections: dict[int, Connection] = {}
         self._dials: dict[int, Any] = {}
         self._pause_s: dict[int, float] = {}
         self._detector = FailureDetector()
-        self._alive = {slot}
+        self._alive: set[int] = set()
         self._let_in: dict[int, Identity] = {}
 
     def start(self) -> None:
         """Begins to dial and to look who is alive. In the life of the process."""
-        for member in self._network.topology.members:
-            if member.slot != self.slot:
-                self._pause_s[member.slot] = RETRY_S_MIN
-                self._dial(member.slot)
+        self.slot = self.process.slot
+        self.meet(self.process.topology)
         self._look_around_for_ever()
+
+    def meet(self, topology: Topology) -> None:
+        """Dials the members of the topology that is about to be this node's, as PeerTransport does."""
+        members = topology.members if self.slot in topology.by_slot else ()
+        before, self._peers = self._peers, {one.slot: host_of(one.name) for one in members if one.slot != self.slot}
+        for slot, connection in list(self._connections.items()):
+            connection.flush()
+            if slot not in self._peers:
+                connection.end()
+        for slot in sorted(self._peers.keys() - before.keys()):
+            self._pause_s[slot] = RETRY_S_MIN
+            self._dial(slot)
 
     # -- Transport ---------------------------------------------------------------------------------------------
 
@@ -321,11 +367,11 @@ class SimulatedTransport:
 
     def _dial(self, slot: int) -> None:
         network = self._network
-        target = network.processes.get(slot)
-        if slot in self._connections:
+        if slot in self._connections or slot not in self._peers:
             return
-        if target is not None and not target.life.is_paused and network.is_open(self.slot, slot):
-            link = network.links[self.slot, slot]
+        target = network.processes.get(self._peers[slot])
+        if target is not None and not target.life.is_paused and network.is_open(self.host, target.host):
+            link = network.links[self.host, target.host]
             network.loop.call_later(4 * network.delay_s(link), self._connected, slot, target)
             return
         self._dial_later(slot)
@@ -335,40 +381,52 @@ class SimulatedTransport:
         self._pause_s[slot] = min(2 * pause_s, RETRY_S_MAX)
         self._dials[slot] = self._network.loop.call_later(pause_s * (0.5 + self._random.random()), self._dial, slot)
 
-    def dial_now(self, slot: int) -> None:
+    def _slot_at(self, host: int) -> int | None:
+        return next((slot for slot, there in self._peers.items() if there == host), None)
+
+    def dial_now(self, host: int) -> None:
         """That peer has just connected."""
+        slot = self._slot_at(host)
         if slot not in self._connections and slot in self._dials:
             self._dials.pop(slot).cancel()
             self._dial(slot)
 
     def _connected(self, slot: int, target: Process) -> None:
         network = self._network
-        if slot in self._connections:
+        if slot in self._connections or slot not in self._peers:
             return
-        is_open = target.life.is_alive and network.is_open(self.slot, slot)
-        if not is_open or not target.transport.lets_in(self.process):
+        is_open = target.life.is_alive and not target.life.is_paused and network.is_open(self.host, target.host)
+        if not is_open or not target.life.context.run(target.transport.lets_in, self.process):
+            if is_open:
+                self.process.home.learn(target.topology)
             self._dial_later(slot)
             return
         self._dials.pop(slot, None)
-        self._connections[slot] = Connection(network, self, target)
+        self._connections[slot] = Connection(network, self, target, slot)
         self._pause_s[slot] = RETRY_S_MIN
         self.heard(slot)
-        network.loop.call_soon(target.transport.dial_now, self.slot, context=target.life.context)
+        network.loop.call_soon(target.transport.dial_now, self.host, context=target.life.context)
 
     def lets_in(self, caller: Process) -> bool:
         """Whether it is the member that it says it is, as PeerTransport has it."""
-        if self._let_in.get(caller.slot) == caller.identity:
+        network = self._network
+        there = network.processes.get(caller.host)
+        is_behind = there is caller and caller.topology.epoch > self.process.topology.epoch
+        if is_behind and network.random.random() >= network.weather.lost:  # it knocks there
+            self.process.home.learn(caller.topology)
+        if self._slot_at(caller.host) is None:
+            return False
+        if self._let_in.get(caller.host) == caller.identity:
             return True
-        there = self._network.processes.get(caller.slot)
         found = there.identity if there is not None and not there.life.is_paused else "nobody"
         if handshake.why_turned_away(caller.identity.name, "its address", caller.identity, found) is not None:
             return False
-        self._let_in[caller.slot] = caller.identity
+        self._let_in[caller.host] = caller.identity
         return True
 
-    def target_died(self, slot: int) -> None:
+    def target_died(self, host: int) -> None:
         """The kernel of the other machine says so."""
-        connection = self._connections.get(slot)
+        connection = self._connections.get(self._slot_at(host))
         if connection is not None:
             connection.end()
 

@@ -4,7 +4,7 @@ features and faults out, and has the others at its own strengths, for what hides
 
 from __future__ import annotations
 
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, fields, replace
 from random import Random
 
 
@@ -64,6 +64,8 @@ class Options:
     # the nodes
     kills_rate: float = 0.0
     pauses_rate: float = 0.0
+    restarts_rate: float = 0.0
+    """How often a node is stopped in good order, and started again."""
     down_s: float = 2.0
     """How long a node is down, or paused, on average."""
     kill_all: float = 0.0
@@ -100,6 +102,28 @@ class Options:
     hasty_floors: bool = False
     """Raises floors every second or so, to a few seconds ago: their safety must not rest on time."""
 
+    # members
+    operators: int = 0
+    """So many change the members, and know nothing of one another."""
+    spares: int = 0
+    """Machines that wait to be admitted."""
+    changes_rate: float = 0.5
+    aborts: float = 0.0
+    """Share of the changes that somebody tries to turn back."""
+    deaths: float = 0.0
+    """Share of those who leave, or are replaced, that are dead or cut off by then, and come back later."""
+    move_bytes_per_s: int = 1 << 20
+
+    @property
+    def hosts(self) -> int:
+        """How many machines there are."""
+        return self.nodes + self.spares
+
+    @property
+    def forgets(self) -> bool:
+        """Whether a node may lose its memory, or some of it."""
+        return bool(self.wipes or self.rollbacks or self.rot or self.travels_rate)
+
     def shown(self) -> str:
         """What differs from the defaults."""
         default = Options()
@@ -108,7 +132,26 @@ class Options:
 
 
 def draw(seed: int) -> Options:
-    """The options of a seed."""
+    """The options of a seed. Half of all change their members."""
+    random = Random(f"members of {seed}")
+    options = replace(_of_fixed_members(seed), restarts_rate=random.choice((0.0, 0.0, 0.0, 0.3)))
+    if random.random() < 0.5:
+        return options
+    nodes = random.choice((1, 2, 3, 3, 3, 4, options.nodes))
+    return replace(
+        options,
+        nodes=nodes,
+        keys=random.choice((options.keys, 16)),  # what is written all the time needs no stream
+        operators=random.choice((1, 1, 2)),
+        spares=max(1, random.choice((4, 4, 5, 6)) - nodes),
+        changes_rate=random.choice((0.5, 2.0)),
+        aborts=random.choice((0.0, 0.2, 0.5)),
+        deaths=random.choice((0.0, 0.3, 0.7)),
+        move_bytes_per_s=random.choice((50, 300, 1 << 20)),
+    )
+
+
+def _of_fixed_members(seed: int) -> Options:
     random = Random(f"options of {seed}")
 
     def chance(probability: float) -> bool:

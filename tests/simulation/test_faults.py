@@ -2,27 +2,40 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from tests.simulation.faults import BY_NAME, catch
 
-QUICK = {
-    "ack-before-commit": 10,
-    "cached-ballot-shared": 5,
-    "conditions-go-blind": 3,
-    "second-proposer-after-silence": 5,
-    "silence-taken-for-a-no": 8,
-    "old-folder-asks-only-a-majority": 8,
-    "copy-taken-for-its-node": 3,
-    "expiry-not-settled": 5,
-    "hint-dropped": 8,
-    "fence-reset-on-release": 5,
-    "fence-not-looked-at": 5,
-    "lease-broken-early": 5,
-}
-"""And within how many seeds each is caught, with some to spare."""
+QUICK = (
+    "ack-before-commit",
+    "cached-ballot-shared",
+    "conditions-go-blind",
+    "second-proposer-after-silence",
+    "silence-taken-for-a-no",
+    "old-folder-asks-only-a-majority",
+    "copy-taken-for-its-node",
+    "expiry-not-settled",
+    "hint-dropped",
+    "fence-reset-on-release",
+    "fence-not-looked-at",
+    "lease-broken-early",
+    "finish-without-both-majorities",
+    "vote-before-the-stream-is-whole",
+    "late-accept-of-a-removed-node",
+    "two-commits-at-once",
+    "abort-after-the-last-step",
+    "abort-beside-the-last-step",
+)
+"""Each is caught within a few seeds; by which of them changes with every message that is added to the protocol."""
 
 
 @pytest.mark.parametrize("name", QUICK)
 def test_a_fault_is_caught(name: str) -> None:
-    assert catch(BY_NAME[name], QUICK[name]) is not None
+    assert catch(BY_NAME[name]) is not None
+
+
+@pytest.mark.parametrize("name", [name for name, fault in BY_NAME.items() if fault.script])
+def test_its_scene_does_no_harm_where_no_rule_is_left_out(name: str) -> None:
+    assert catch(replace(BY_NAME[name], patches=list), 1) is None

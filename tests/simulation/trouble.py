@@ -49,6 +49,7 @@ class Trouble:
             (options.kills_rate if options.rot else 0.0, self._rot),
             (options.travels_rate, self._travel),
             (options.copies_rate, self._run_copies),
+            (options.restarts_rate, self._restart),
         ]
         return [self._again(rate, act, Random(self._random.getrandbits(64))) for rate, act in kinds if rate]
 
@@ -73,21 +74,21 @@ class Trouble:
     # -- the network -------------------------------------------------------------------------------------------
 
     async def _part(self, random: Random) -> None:
-        count, network = self._options.nodes, self._world.network
-        slots = random.sample(range(count), count)
+        count, network = self._options.hosts, self._world.network
+        hosts = random.sample(range(count), count)
         shape = random.choice(("one", "one", "halves", "bridge", "one way", "deaf"))
         if shape == "one":
-            pairs = [pair for other in slots[1:] for pair in ((slots[0], other), (other, slots[0]))]
+            pairs = [pair for other in hosts[1:] for pair in ((hosts[0], other), (other, hosts[0]))]
         elif shape == "halves":
             half = count // 2
-            pairs = [p for a in slots[:half] for b in slots[half:] for p in ((a, b), (b, a))]
+            pairs = [p for a in hosts[:half] for b in hosts[half:] for p in ((a, b), (b, a))]
         elif shape == "bridge":  # the two sides see one node, and that one sees both
             half = (count - 1) // 2
-            pairs = [p for a in slots[1 : 1 + half] for b in slots[1 + half :] for p in ((a, b), (b, a))]
+            pairs = [p for a in hosts[1 : 1 + half] for b in hosts[1 + half :] for p in ((a, b), (b, a))]
         elif shape == "one way":
-            pairs = [(slots[0], slots[1])]
+            pairs = [(hosts[0], hosts[1])]
         else:
-            pairs = [(other, slots[0]) for other in slots[1:]]
+            pairs = [(other, hosts[0]) for other in hosts[1:]]
         self._say(f"parted, {shape}: {pairs}", f"parted, {shape}")
         for pair in pairs:
             network.cut(*pair)
@@ -125,7 +126,7 @@ class Trouble:
         if folder is None and world.is_rolled_back:
             return  # whoever remembers more of that node must not go before that is noticed
         self._say(
-            f"n{machine.slot} is killed, and loses {loses if folder is not None else 'nothing'}",
+            f"{machine.name} is killed, and loses {loses if folder is not None else 'nothing'}",
             f"killed, loses {loses}",
         )
         machine.kill("kill -9", is_told=random.random() < 0.6)
@@ -137,50 +138,52 @@ class Trouble:
     def _lost_folder(self, machine: Machine, loses: str) -> MemoryFolder | None:
         """What takes the place of the folder; None where it must stay."""
         world = self._world
-        if loses == "nothing" or world.amnesiacs() or not world.is_everybody_whole():
+        if loses == "nothing" or not world.may_forget():
             return None
         if loses == "all":
             return machine.new_folder()
-        copy = self._copies.get(machine.slot)
+        copy = self._copies.get(machine.host)
         process = machine.process
-        if copy is None or process is None or copy.incarnation != machine.folder.incarnation:
+        if copy is None or machine not in world.members or copy.incarnation != machine.folder.incarnation:
             return None
-        for peer in world.machines:
+        for peer in world.members:
             if peer is machine:
                 continue
             assert peer.process is not None
             remembered = peer.process.node.recollection.peers
-            if commits_heard(remembered, machine.slot) <= copy.commit_sequence:
+            if commits_heard(remembered, process.slot) <= copy.commit_sequence:
                 return None
         if process.node.recollection.verification.standing.name != "WHOLE":
             return None
-        del self._copies[machine.slot]
+        del self._copies[machine.host]
         return copy
 
     def _start(self, machine: Machine) -> None:
         if machine.process is None:
-            self._world.trace.note(self._loop.time(), f"-- n{machine.slot} starts")
+            self._world.trace.note(self._loop.time(), f"-- {machine.name} starts")
             machine.start()
 
     async def _copy(self, random: Random) -> None:
         machine = self._some(random)
         if not self._world.amnesiacs():
-            self._copies[machine.slot] = machine.copy_folder()
+            self._copies[machine.host] = machine.copy_folder()
 
     async def _travel(self, random: Random) -> None:
         """The one that comes back has never heard what the other forgot, and the one that has is down."""
         options, world = self._options, self._world
-        if options.nodes != 3 or world.amnesiacs() or not world.is_everybody_whole():
+        if len(world.members) != 3 or not world.may_forget():
             return
-        traveller, witness, absent = random.sample(world.machines, 3)
+        traveller, witness, absent = random.sample(world.members, 3)
+        topology = world.topology
         copy, began_s = traveller.copy_folder(), self._loop.time()
-        self._say(f"n{absent.slot} is killed, and n{traveller.slot} is copied", "killed before a travel in time")
+        self._say(f"{absent.name} is killed, and {traveller.name} is copied", "killed before a travel in time")
         absent.kill("kill -9")
         await self._for(random.expovariate(1 / options.down_s))
-        known = commits_heard(PeerMemory(witness.folder.facts.get(PEERS)), traveller.slot)
+        known = commits_heard(PeerMemory(witness.folder.facts.get(PEERS)), topology.by_name[traveller.name].slot)
         has_forgotten = any(when_s >= began_s for when_s, _, _ in world.forgotten)
-        if known > copy.commit_sequence and not has_forgotten and traveller.process and witness.process:
-            self._say(f"n{traveller.slot} goes back in time while n{witness.slot} is down", "travel in time")
+        is_as_before = not has_forgotten and world.topology is topology
+        if known > copy.commit_sequence and is_as_before and traveller.process and witness.process:
+            self._say(f"{traveller.name} goes back in time while {witness.name} is down", "travel in time")
             witness.kill("kill -9")
             traveller.kill("kill -9")
             world.has_forgotten(traveller, copy, is_rolled_back=True)
@@ -193,7 +196,7 @@ class Trouble:
     async def _run_copies(self, random: Random) -> None:
         world = self._world
         some = random.sample(world.machines, random.choice((1, len(world.machines))))
-        self._say(f"copies of {', '.join(f'n{machine.slot}' for machine in some)} run, too", "copied, and both run")
+        self._say(f"copies of {', '.join(machine.name for machine in some)} run, too", "copied, and both run")
         copies = [machine.start_copy() for machine in some]
         ends_s = self._loop.time() + random.expovariate(1 / self._options.down_s)
         while self._loop.time() < min(ends_s, world.trouble_ends_s):
@@ -204,21 +207,27 @@ class Trouble:
 
     def _write_to(self, copy: Process, random: Random) -> None:
         """Whoever tries a copy out writes to it, too. No client of the cluster may ever see that."""
-        if copy.is_serving:
+        if copy.is_serving and not copy.is_outside:
             key, level = f"k{random.randrange(self._options.keys)}".encode(), random.choice(list(Level))
             request = WriteRequest(key, b"of a copy", "", level, majority(3) if level is Level.STRONG else 1, 1.0)
             self._loop.create_task(copy.node.write(request), context=copy.life.context.copy())
+
+    async def _restart(self, random: Random) -> None:
+        machine = self._some(random)
+        if machine.process is not None and machine.process.is_serving and not self._world.is_rolled_back:
+            self._say(f"{machine.name} is stopped", "stopped in good order")
+            self._loop.create_task(machine.process.stop(), context=machine.process.life.context.copy())
 
     async def _pause(self, random: Random) -> None:
         machine = self._some(random)
         process = machine.process
         if process is None:
             return
-        self._say(f"n{machine.slot} is paused", "paused")
+        self._say(f"{machine.name} is paused", "paused")
         process.life.pause()
         await self._for(random.expovariate(1 / self._options.down_s))
         if process.life.is_alive:
-            self._world.trace.note(self._loop.time(), f"-- n{machine.slot} goes on")
+            self._world.trace.note(self._loop.time(), f"-- {machine.name} goes on")
             process.life.resume()
 
     # -- clocks ------------------------------------------------------------------------------------------------
@@ -233,20 +242,20 @@ class Trouble:
         )
         step_s *= random.choice((-1, 1))
         self._say(
-            f"the wall clock of n{machine.slot} steps by {step_s:.3f} s",
+            f"the wall clock of {machine.name} steps by {step_s:.3f} s",
             "far step of a clock" if is_far else "step of a clock",
         )
         machine.clock.skew_ms = machine.right_skew_ms + step_s * 1000
         await self._for(random.expovariate(1 / 5.0))
         machine.clock.skew_ms = machine.right_skew_ms
-        self._world.trace.note(self._loop.time(), f"-- the wall clock of n{machine.slot} is right again")
+        self._world.trace.note(self._loop.time(), f"-- the wall clock of {machine.name} is right again")
 
     # -- disks -------------------------------------------------------------------------------------------------
 
     async def _slow_disk(self, random: Random) -> None:
         machine = self._some(random)
         slow_s = random.choice((0.05, 0.3, 1.5))
-        self._say(f"the disk of n{machine.slot} takes {slow_s} s a commit", "slow disk")
+        self._say(f"the disk of {machine.name} takes {slow_s} s a commit", "slow disk")
         machine.commit_s = slow_s
         await self._for(random.expovariate(1 / 3.0))
         machine.commit_s = self._options.commit_s
@@ -254,7 +263,7 @@ class Trouble:
     async def _full_disk(self, random: Random) -> None:
         machine = self._some(random)
         is_quite = random.random() < 0.5
-        self._say(f"the disk of n{machine.slot} is {'quite ' if is_quite else ''}full", "full disk")
+        self._say(f"the disk of {machine.name} is {'quite ' if is_quite else ''}full", "full disk")
         machine.folder.bytes_free = 0 if is_quite else RESERVE_BYTES // 2
         await self._for(random.expovariate(1 / 4.0))
         machine.folder.bytes_free = PLENTY_BYTES
@@ -265,7 +274,7 @@ class Trouble:
             return
         applied = random.random() < 0.5
         self._say(
-            f"the next commit of n{machine.slot} fails, {'written all the same' if applied else 'and is lost'}",
+            f"the next commit of {machine.name} fails, {'written all the same' if applied else 'and is lost'}",
             "failing disk",
         )
         process = machine.process
@@ -277,12 +286,14 @@ class Trouble:
     async def _rot(self, random: Random) -> None:
         machine, world = self._some(random), self._world
         states = machine.folder.states
-        if machine.process is None or not states or world.amnesiacs() or not world.is_everybody_whole():
+        if machine.process is None or not states or not world.may_forget():
             return
-        if any(other.folder.damaged for other in world.machines if other is not machine):
+        if machine not in world.members or any(
+            other.folder.damaged for other in world.machines if other is not machine
+        ):
             return
         key = random.choice(sorted(states))
-        self._say(f"the row of {key!r} rots at n{machine.slot}", "rot")
+        self._say(f"the row of {key!r} rots at {machine.name}", "rot")
         machine.folder.damaged[key] = "a bit has flipped"
         world.has_forgotten_key(machine, key)
 

@@ -2,7 +2,8 @@
 
     load and trouble    for some ten seconds, all of it as the seed's options say
     healing             all is well again, and nobody asks; every request must be answered by its deadline, and within
-                        LIVENESS_S the nodes take part again, replicas are equal, and nothing is kept aside for anybody
+                        LIVENESS_S the nodes take part again, a change of members has ended, replicas are equal, and
+                        nothing is kept for anybody else
     last reads          a strong read of every key through every node
     judgement           checks.py: what was told, against what was promised
 
@@ -13,7 +14,8 @@ from __future__ import annotations
 
 import asyncio
 import gc
-from collections.abc import Awaitable
+import sys
+from collections.abc import Awaitable, Callable
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 from random import Random
@@ -24,18 +26,20 @@ from unittest.mock import patch
 import structlog
 
 from kvstore.cluster.membership.fitness import Bar
-from kvstore.cluster.membership.topology import form
-from kvstore.cluster.protocol.messages import Accept, AcceptMany, Request
+from kvstore.cluster.membership.topology import Topology, form
+from kvstore.cluster.protocol.messages import Accept, AcceptMany, Request, UnderEpoch
 from kvstore.storage.ballot import NONE
 from kvstore.storage.engine import Batch
 from kvstore.storage.keyspace import partition_of
 from kvstore.storage.record import Record
 from tests.simulation.checks import Locks, Votes, judge
 from tests.simulation.clients import Client, Holder, Voter
+from tests.simulation.epochs import Epochs
 from tests.simulation.journal import Journal, Violation
 from tests.simulation.loop import SimulationLoop, own_life
 from tests.simulation.machine import PLENTY_BYTES, Machine
-from tests.simulation.network import Network, Weather
+from tests.simulation.network import ADDRESS, FIRST_PORT, Network, Weather, host_of
+from tests.simulation.operators import Operator
 from tests.simulation.options import Options, draw
 from tests.simulation.trace import Trace
 from tests.simulation.trouble import Trouble
@@ -48,6 +52,8 @@ LOOK_S = 0.25
 LAST_READ_S = 10.0
 FAILURES = ("a callback failed", "a background task failed", "a pass over the floors failed")
 """What the code logs when it has met a fault of its own."""
+Script = Callable[["World"], Awaitable[None]]
+"""Trouble that is planned, and not drawn: load and trouble last until it returns."""
 
 
 @dataclass
@@ -83,11 +89,15 @@ class World:
     """(key, fence, when) of each refusal for a fence."""
     is_rolled_back: bool = False
     """Whether a node has an older copy of its folder, and has not noticed yet."""
+    script: Script | None = None
+    watch: Callable[[Machine, Batch | Topology], None] = lambda machine, what: None
+    """Is told of what a machine has committed, and of each epoch that it enters."""
 
     def __post_init__(self) -> None:
         options, random = self.options, Random(f"world of {self.seed}")
-        addresses = {f"n{slot}": ("127.0.0.1", 7100 + slot) for slot in range(options.nodes)}
-        self.topology = form("simulation", addresses, {}, 3, options.partitions)
+        addresses = {f"n{host}": (ADDRESS, FIRST_PORT + host) for host in range(options.nodes)}
+        first = form("simulation", addresses, {}, 3, options.partitions)
+        self.epochs = Epochs(first)
         weather = Weather(
             options.delay_s,
             options.tail,
@@ -97,12 +107,12 @@ class World:
             options.doubled,
             options.overtaking,
         )
-        self.network = Network(self.loop, Random(random.getrandbits(64)), self.trace, self.topology, weather)
+        self.network = Network(self.loop, Random(random.getrandbits(64)), self.trace, options.hosts, weather)
         self.machines = [
-            Machine(self.network, slot, options, Random(random.getrandbits(64))) for slot in range(options.nodes)
+            Machine(self.network, host, first, options, Random(random.getrandbits(64))) for host in range(options.hosts)
         ]
         for machine in self.machines:
-            machine.told = self._committed
+            machine.told, machine.entered = self._committed, self._entered
         self.network.asked = self._asked
         self.locks, self.votes = Locks(), Votes()
         self.forgotten: list[tuple[float, int, bytes | None]] = []
@@ -111,19 +121,39 @@ class World:
         self.load_ends_s = self.trouble_ends_s = 0.0
         self.healed_s = 0.0
 
+    @property
+    def topology(self) -> Topology:
+        """The newest that any node has entered."""
+        return self.epochs.newest
+
+    @property
+    def members(self) -> list[Machine]:
+        """Those of that topology."""
+        return [self.machines[host_of(name)] for name in self.topology.by_name]
+
+    def machine_in(self, slot: int) -> Machine:
+        """That of who is, or was, in the slot."""
+        return self.machines[host_of(self.topology.name_of(slot))]
+
     # -- what trouble asks -------------------------------------------------------------------------------------
 
     def amnesiacs(self) -> list[Machine]:
         """Those that have lost their memory and have not got it back."""
-        return [machine for machine in self.machines if machine.forgot_s and not self._is_whole(machine)]
+        return [machine for machine in self.members if machine.forgot_s and not self._is_whole(machine)]
 
     def is_everybody_whole(self) -> bool:
         """Whether all run, and are sure of what they remember."""
-        return all(map(self._is_whole, self.machines))
+        return all(map(self._is_whole, self.members))
+
+    def may_forget(self) -> bool:
+        """Whether the cluster promises to bear it if one node loses its memory now."""
+        return self.topology.n > 1 and self.is_everybody_whole()
 
     def _is_whole(self, machine: Machine) -> bool:
         process = machine.process
         if process is None or not process.is_serving or process.life.is_paused:
+            return False
+        if process.slot not in self.topology.by_slot or process.node.register.is_forgotten:
             return False
         fitness, damaged = process.node.fitness, process.node.replica.states.damaged
         return not (fitness.bars & (Bar.RECOVERING | Bar.UNVERIFIED) or damaged or machine.folder.damaged)
@@ -131,33 +161,46 @@ class World:
     def has_forgotten(self, machine: Machine, folder: MemoryFolder, is_rolled_back: bool) -> None:
         """Its folder is gone; this one is there."""
         machine.folder = folder
+        if self.topology.is_changed:  # who began alone would begin a cluster of its own once more
+            machine.joins = machine.joins or self.options.nodes == 1 or machine.random.random() < 0.5
         machine.place += 1
         machine.forgot_s.append(self.loop.time())
-        self.forgotten.append((self.loop.time(), machine.slot, None))
+        self.forgotten.append((self.loop.time(), machine.host, None))
         self.is_rolled_back = is_rolled_back
         if is_rolled_back:
             self.loop.create_task(self._until_noticed(machine))
 
     async def _until_noticed(self, machine: Machine) -> None:
         await asyncio.sleep(1.0)
-        while not self._is_whole(machine):  # noqa: ASYNC110  # virtual time: looking costs nothing
+        while machine in self.amnesiacs():  # noqa: ASYNC110  # virtual time: looking costs nothing
             await asyncio.sleep(LOOK_S)
         self.is_rolled_back = False
 
     def has_forgotten_key(self, machine: Machine, key: bytes) -> None:
         """One row of its folder has rotted."""
-        self.forgotten.append((self.loop.time(), machine.slot, key))
+        self.forgotten.append((self.loop.time(), machine.host, key))
         machine.forgot_s.append(self.loop.time())
 
     def _asked(self, request: Request) -> None:
         """What a majority takes may be on no disk as such: the next write of the key may go with the same commit."""
+        request = request.request if isinstance(request, UnderEpoch) else request
         for accept in request.accepts if isinstance(request, AcceptMany) else [request]:
             if isinstance(accept, Accept):
                 self._note_value(self.journal.values, accept.key, accept.record)
 
-    def _committed(self, slot: int, batch: Batch) -> None:
+    def _entered(self, machine: Machine, topology: Topology) -> None:
+        move, is_news = topology.last_move, topology.epoch > self.topology.epoch
+        more = f": {move.steps}, given up {move.given_up}, {topology.sets}" if is_news else ""
+        self.trace.note(self.loop.time(), f"{machine.name} enters epoch {topology.epoch}, {move.phase}{more}")
+        self.epochs.entered(machine.name, topology, self.loop.time())
+        self.watch(machine, topology)
+
+    def _committed(self, machine: Machine, batch: Batch) -> None:
+        self.watch(machine, batch)
         note = self.journal.values
-        self.trace.note(self.loop.time(), f"n{slot} commits {len(batch.states)}+{len(batch.keep)}+{len(batch.hints)}")
+        self.trace.note(
+            self.loop.time(), f"{machine.name} commits {len(batch.states)}+{len(batch.keep)}+{len(batch.hints)}"
+        )
         for key, state in batch.states.items():
             self._note_value(note, key, state.record)
         for (key, _), record in batch.keep.items():
@@ -177,7 +220,7 @@ class World:
         options = self.options
         for machine in self.machines:
             machine.start()
-        await self._until(self.is_everybody_whole, 30.0, "the nodes are formed")
+        await self.until(self.is_everybody_whole, 30.0, "the nodes are formed")
         self.load_ends_s = self.trouble_ends_s = self.loop.time() + options.duration_s
         self.load_ends_s += 1.0
         trouble = self.trouble = Trouble(self, self._random.getrandbits(64))
@@ -185,10 +228,11 @@ class World:
             *(Client(self, f"c{number}", self._random.getrandbits(64)) for number in range(options.clients)),
             *(Holder(self, f"h{number}", self._random.getrandbits(64)) for number in range(options.lockers)),
             *(Voter(self, f"v{number}", self._random.getrandbits(64)) for number in range(options.voters)),
+            *(Operator(self, f"o{number}", self._random.getrandbits(64)) for number in range(options.operators)),
         ]
         await self._all_of([*(client.run() for client in some), *trouble.works(), self._heal_later()])
         healed_s = self.loop.time()
-        await self._until(lambda: not self.what_is_open(), LIVENESS_S, "all is well again")
+        await self.until(lambda: not self.what_is_open(), LIVENESS_S, "all is well again")
         self.healed_s = self.loop.time() - healed_s
         await self._read_all()
 
@@ -208,6 +252,9 @@ class World:
                 raise Violation("the clients are still at work though all has long been well")
 
     async def _heal_later(self) -> None:
+        if self.script is not None:
+            await self.script(self)
+            self.load_ends_s = self.trouble_ends_s = self.loop.time()
         await asyncio.sleep(self.trouble_ends_s - self.loop.time())
         self.trace.note(self.loop.time(), "-- all is well from now on")
         while self.loop.time() < self.load_ends_s + 0.5:  # what trouble had begun may still end
@@ -219,14 +266,15 @@ class World:
         self.network.heal_all()
         for machine in self.machines:
             machine.clock.skew_ms = machine.right_skew_ms
-            machine.commit_s = 0.0005
+            machine.commit_s, machine.stays_dead = 0.0005, False
             machine.folder.bytes_free = PLENTY_BYTES
             if machine.process is None:
                 machine.start()
             elif machine.process.life.is_paused:
                 machine.process.life.resume()
 
-    async def _until(self, is_true: Any, within_s: float, what: str) -> None:
+    async def until(self, is_true: Any, within_s: float, what: str) -> None:
+        """Raises Violation unless it comes true in time."""
         ends_s = self.loop.time() + within_s
         while not is_true():
             self.fail_if_caught()
@@ -240,21 +288,42 @@ class World:
             process = machine.process
             if process is None:
                 machine.start()  # a commit that had been doomed while all was not well
-                return f"n{machine.slot} does not run"
+                return f"{machine.name} does not run"
+        return self._what_members_do() or self._what_moves() or self._what_differs()
+
+    def _what_members_do(self) -> str:
+        for machine in self.members:
+            process = machine.process
             if not process.is_serving:
-                return f"n{machine.slot} is starting"
+                return f"{machine.name} is starting"
             node = process.node
             if node.fitness.bars:
-                return f"n{machine.slot}: {node.fitness.reasons}"
+                return f"{machine.name}: {node.fitness.reasons}"
             if len(node.merge_back) or len(node.hints):
-                return f"n{machine.slot} keeps {len(node.merge_back)} aside and {len(node.hints)} hints"
+                return f"{machine.name} keeps {len(node.merge_back)} aside and {len(node.hints)} hints"
             if len(node.context.sweeper):
-                return f"n{machine.slot} has {len(node.context.sweeper)} conversations under way"
+                return f"{machine.name} has {len(node.context.sweeper)} conversations under way"
             if len(node.locks.desk):
-                return f"{len(node.locks.desk)} wait for locks at n{machine.slot}"
+                return f"{len(node.locks.desk)} wait for locks at {machine.name}"
             if node.replica.states.damaged or machine.folder.damaged:
-                return f"n{machine.slot} has damaged records"
-        return self._what_differs()
+                return f"{machine.name} has damaged records"
+        return ""
+
+    def _what_moves(self) -> str:
+        topology = self.topology
+        if topology.move is not None:
+            return f"the change {topology.move.steps} is {topology.move.phase}"
+        given_up = {former.slot for former in topology.former if former.is_given_up}
+        for machine in self.machines:
+            process, is_member = machine.process, machine in self.members
+            if process.is_member != is_member or (is_member and process.topology.epoch != topology.epoch):
+                return f"{machine.name} is in epoch {process.topology.epoch} of {topology.epoch}"
+            if is_member and (process.node.register.is_open or process.node.register.is_forgotten):
+                return f"{machine.name} does not know whether there is a next epoch"
+            strays = [key for key in machine.folder.states if process.slot not in topology.replicas_of(key)]
+            if strays and process.slot not in given_up:
+                return f"{machine.name} has rows of partitions that it does not hold: {strays}"
+        return ""
 
     def _what_differs(self) -> str:
         keys = sorted({key for machine in self.machines for key in machine.folder.states})
@@ -272,11 +341,11 @@ class World:
         return ""
 
     def _held(self, slot: int, key: bytes) -> Record | None:
-        state = self.machines[slot].folder.states.get(key)
+        state = self.machine_in(slot).folder.states.get(key)
         return state.record if state is not None else None
 
     def _floor(self, slot: int, key: bytes) -> int:
-        process = self.machines[slot].process
+        process = self.machine_in(slot).process
         if process is None or not process.is_serving:
             return NONE
         return process.node.marks.floors.get(partition_of(key, self.options.partitions), NONE)
@@ -289,13 +358,14 @@ class World:
     async def _read_all(self) -> None:
         reader = Client(self, "last", 0)
         for key in sorted(self.journal.by_key()):
-            for slot in range(self.options.nodes):
-                operation = await reader.read("last", slot, key, timeout_s=LAST_READ_S)
+            for machine in self.members:
+                operation = await reader.read("last", machine.host, key, timeout_s=LAST_READ_S)
                 if operation.outcome != "ok":
-                    raise Violation(f"{key} can't be read through n{slot} though all is well")
+                    raise Violation(f"{key} can't be read through {machine.name} though all is well")
 
     def fail_if_caught(self) -> None:
         """Whatever a callback or a task raised is a fault of the code."""
+        self.epochs.judge()
         if self.loop.caught:
             raise Violation(f"the code failed: {self.loop.caught[0]}")
 
@@ -304,19 +374,24 @@ class World:
         life = own_life()
         if event["event"] in FAILURES and (life is None or life.is_alive):
             error = event.get("exc_info")
+            error = sys.exception() if error is True else error
             self.loop.caught.append(f"{event['event']} at {life.name if life else '?'}: {event} {error!r}")
         raise structlog.DropEvent
 
 
-def run_seed(seed: int, options: Options | None = None, *, tells: bool = False) -> Report:
+def run_seed(seed: int, options: Options | None = None, *, tells: bool = False, script: Script | None = None) -> Report:
     """Raises Violation, which says what was broken; the seed says how to see it again."""
     began_s = process_time()
     options = options or draw(seed)
     loop, trace = SimulationLoop(), Trace(tells=tells)
-    world = World(seed, options, loop, trace)
+    world = World(seed, options, loop, trace, script=script)
     with ExitStack() as stack:
         stack.callback(structlog.reset_defaults)
         structlog.configure(processors=[world.logged], cache_logger_on_first_use=False)
+        stack.enter_context(patch("kvstore.node.joining.knock", world.network.knock))
+        stack.enter_context(patch("kvstore.node.joining._peers_told_at", _nobody_speaks_http))
+        stack.enter_context(patch("kvstore.cluster.moving.stream.PAGE_ROWS", 2))  # so that few keys are many steps
+        stack.enter_context(patch("kvstore.cluster.moving.holdings.SHED_ROWS", 2))
         if options.hasty_floors:
             stack.enter_context(patch("kvstore.cluster.repair.floors.raising.PASS_S", 1.0))
             stack.enter_context(patch("kvstore.cluster.repair.floors.raising.ASK_OTHERS_EVERY", 3))
@@ -349,10 +424,14 @@ def run_seed(seed: int, options: Options | None = None, *, tells: bool = False) 
         len(world.journal.operations),
         world.network.frames,
         trace.events,
-        world.trouble.happened,
+        world.trouble.happened | world.epochs.happened,
         outcomes,
         world.healed_s,
     )
+
+
+async def _nobody_speaks_http(address: object) -> list[Any]:
+    return []
 
 
 def said_of(seed: int, options: Options, trace: Trace) -> str:

@@ -1,0 +1,92 @@
+"""Scenes: moments in a change of members that chance brings about too rarely to count on. Each is a world's script."""
+
+from __future__ import annotations
+
+import asyncio
+
+from kvstore.cluster.membership.steps import Join, Replace, Replicas
+from kvstore.cluster.membership.topology import Phase, Topology
+from kvstore.cluster.moving.stream import STREAMED
+from kvstore.cluster.tasks import until
+from tests.simulation.machine import Machine
+from tests.simulation.operators import Operator
+from tests.simulation.options import Options
+from tests.simulation.world import World
+
+THREE = Options(spares=1, clients=0, keys=12, partitions=8, timeout_s=8.0)
+ONE = Options(nodes=1, spares=1, clients=0, keys=12, move_bytes_per_s=50, anti_entropy_interval_s=20.0)
+WITHIN_S = 10.0
+
+
+async def write_behind_the_stream(world: World) -> None:
+    """Of ONE: its heir has some of the keys, and is down while all are written anew."""
+    operator, heir = await _begin(world), world.machines[1]
+    await operator.commit(0, [Replace("n0", "n1")])
+    await world.until(lambda: STREAMED in heir.folder.facts, WITHIN_S, "the stream has begun")
+    heir.kill("in the middle of its stream")
+    await _write_all(operator, 0, "behind")
+
+
+async def abort_after_the_last_step(world: World) -> None:
+    """Of ONE: its heir alone has taken writes when the abort comes."""
+    operator, heir = await _begin(world), world.machines[1]
+    await operator.commit(0, [Replace("n0", "n1")])
+    await until(lambda: heir.process.topology.is_ending, WITHIN_S, 0.001)
+    await _write_all(operator, 1, "switched")
+    await operator.abort(1)
+
+
+async def abort_beside_the_last_step(world: World) -> None:
+    """Of THREE: n0 alone knows that the last step is taken, and n1 is asked to abort."""
+    operator = await _begin(world)
+    _isolate_who_enters(world, Phase.SWITCHED)
+    await operator.commit(0, [Join("n3")])
+    await until(lambda: world.topology.is_ending, WITHIN_S)
+    await operator.abort(1)
+
+
+async def commit_twice(world: World) -> None:
+    """Of THREE: n0 alone knows that a change has begun, and n1 is asked for another."""
+    operator = await _begin(world)
+    _isolate_who_enters(world, Phase.ADMITTING)
+    await operator.commit(0, [Join("n3")])
+    await operator.commit(1, [Replicas(4)])
+
+
+async def wake_up_the_replaced(world: World) -> None:
+    """Of THREE: n2 is cut off amid its writes, and replaced. Then they reach n0, and the others are read."""
+    operator, network = await _begin(world), world.network
+    network.isolate(2)
+    late = asyncio.ensure_future(_write_all(operator, 2, "late"))
+    await world.until(lambda: not world.machines[0].process.transport.is_alive(2), WITHIN_S, "n2 seems dead")
+    await operator.commit(0, [Replace("n2", "n3")])
+    await world.until(lambda: "n2" not in world.topology.by_name, WITHIN_S, "n2 is replaced")
+    network.isolate(0)
+    network.heal(2, 0)
+    network.heal(0, 2)
+    await late
+    for key in sorted(world.journal.by_key()):
+        await operator.read(key, 1, key)
+    world.machines[2].kill("it is not needed any more")
+
+
+async def _begin(world: World) -> Operator:
+    operator = Operator(world, "operator", 0)
+    await _write_all(operator, 0, "first")
+    return operator
+
+
+async def _write_all(operator: Operator, host: int, value: str) -> None:
+    keys = [f"k{number}" for number in range(operator.options.keys)]
+    await asyncio.gather(*(operator.write(f"{value}/{key}", host, key, value) for key in keys))
+
+
+def _isolate_who_enters(world: World, phase: Phase) -> None:
+    """The first one, before it can tell anybody."""
+
+    def watch(machine: Machine, what: object) -> None:
+        if isinstance(what, Topology) and what.last_move.phase is phase:
+            world.network.isolate(machine.host)
+            world.watch = lambda machine, what: None
+
+    world.watch = watch
