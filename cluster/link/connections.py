@@ -62,6 +62,9 @@ RETRY_S_MAX = 1.0
 """Time between two attempts to connect, doubled from the one to the other, with jitter."""
 REFUSED_RETRY_S_MAX = 10.0
 """The same after a refusal: a copy of a node's folder may be left calling for weeks. Whom it concerns calls back."""
+FOUNDER_RETRY_S_MAX = 0.1
+"""The same for who may have begun the cluster alone: with a new folder and its old settings it would begin another,
+unless it is called within a few times as long."""
 QUESTION_S_MAX = HANDSHAKE_S_MAX / 2
 """For asking who answers at an address: whoever waits for that is in a handshake himself."""
 STRANGERS_MAX = 128
@@ -159,7 +162,13 @@ class Dialler:
                 async with asyncio.timeout(pause * (0.5 + self._home.random.random())):
                     await self._wake.wait()
             except TimeoutError:
-                pause = min(2 * pause, REFUSED_RETRY_S_MAX if self.refusal else RETRY_S_MAX)
+                pause = min(2 * pause, self._retry_s_max)
+
+    @property
+    def _retry_s_max(self) -> float:
+        if self.refusal:
+            return REFUSED_RETRY_S_MAX
+        return FOUNDER_RETRY_S_MAX if self.peer.slot == 0 and self._home.topology().is_changed else RETRY_S_MAX
 
     async def _connect_once(self) -> str:
         """Connects, serves until the connection ends, and says why it ended."""

@@ -30,8 +30,6 @@ from kvstore.storage.record import ReplicaState
 
 LOAD_KEYS_FIRST, LOAD_KEYS_MAX = 8, 64
 """Loaded at a time: few until it is seen that their values are small."""
-SHED_ROWS = 250
-"""Rows that go in one transaction: few enough that a write behind it does not notice."""
 RETRY_S = 1.0
 log = structlog.get_logger()
 
@@ -108,9 +106,9 @@ class Holdings:
             while not topology.keeps(parts.slot, partition):
                 parts.replica.gates.void(partition)
                 try:
-                    async with self._pace.step():
-                        if not await parts.replica.partitions.drop(partition, SHED_ROWS):
-                            break
+                    if not (rows := await parts.replica.partitions.drop(partition, self._pace.begin())):
+                        break
+                    await self._pace.rest(rows)
                 except StorageError as error:
                     log.error("a partition that has moved can't be dropped yet", partition=partition, error=str(error))
                     await asyncio.sleep(RETRY_S)

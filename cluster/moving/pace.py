@@ -1,19 +1,20 @@
-"""Pace: how fast partitions move. No faster than is set, and where applications are at work, they go first."""
+"""Pace: how fast partitions move. No faster than is set, and where applications are at work, in small steps and slowly.
+
+Time that a step has spent waiting counts as rest: a busy cluster must not stall the change that would relieve it.
+"""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 
 from kvstore.cluster.clock import Clock
 
 BYTES_PER_S = 32 << 20
 """What one node takes in, unless it is set."""
-REST = 2.0
-"""Times as long as a step took, while applications ask: processors and disks are theirs two thirds of the time."""
-REST_S_MAX = 0.5
-"""A step that took longer has waited for somebody, and not worked."""
+BUSY_ROWS_PER_S = 4_000
+"""While applications ask: about a quarter of what a node can do."""
+STEP_ROWS, BUSY_STEP_ROWS = 1_000, 100
+"""A step holds up the loops and disks that take part, a hundred rows for about as long as a write takes."""
 BUSY_S = 1.0
 """How long after the last request applications count as being at work."""
 
@@ -26,21 +27,23 @@ class Pace:
         self.requests = 0
         """Counted by the node: the messages by which applications read and write."""
         self._seen, self._busy_until_s = 0, float("-inf")
+        self._began_s, self._took_s = self._now_s(), 0.0
 
     @property
-    def is_busy(self) -> bool:
-        """Whether applications are at work here."""
+    def _is_busy(self) -> bool:
         if self.requests != self._seen:
             self._seen, self._busy_until_s = self.requests, self._now_s() + BUSY_S
         return self._now_s() < self._busy_until_s
 
-    @asynccontextmanager
-    async def step(self) -> AsyncIterator[None]:
-        """A piece of work, and the rest after it."""
-        began_s = self._now_s()
-        yield
-        await asyncio.sleep(min((self._now_s() - began_s) * REST, REST_S_MAX) if self.is_busy else 0)
+    def begin(self) -> int:
+        """A step begins; how many rows it may have. Where everything takes long, a larger one is not felt more."""
+        self._began_s = self._now_s()
+        rows = max(BUSY_STEP_ROWS, int(self._took_s * BUSY_ROWS_PER_S / 2)) if self._is_busy else STEP_ROWS
+        return min(rows, STEP_ROWS)
 
-    async def carried(self, size_bytes: int) -> None:
-        """So much was copied: waits for as long as that may take."""
-        await asyncio.sleep(size_bytes / self.bytes_per_s)
+    async def rest(self, rows: int, size_bytes: int = 0) -> None:
+        """The step has ended, and done so much."""
+        took_s = self._now_s() - self._began_s
+        self._took_s = min(took_s, 1.5 * self._took_s + 0.001)  # one slow step says little
+        due_s = max(size_bytes / self.bytes_per_s, rows / BUSY_ROWS_PER_S if self._is_busy else 0)
+        await asyncio.sleep(max(due_s - took_s, 0))

@@ -54,9 +54,8 @@ from kvstore.storage.record import ReplicaState
 
 STREAMED = "streamed"
 """The fact that says how far this node's stream is."""
-PAGE_ROWS = 1_000
-COPY_KEYS, COPY_KEYS_BUSY = 500, 100
-"""Of one message, which holds up its node's loop for some milliseconds: fewer where applications wait behind it."""
+LISTED_PER_STEP = 4
+"""To list so many rows costs about as much as to copy one."""
 COPY_BYTES = 1 << 20
 ROUNDS_AT_ONCE = 8
 ANSWER_S = 5.0
@@ -123,13 +122,12 @@ class Stream:
 
     async def _page(self, partition: int) -> None:
         old, new = self._topology.sets[partition]
-        async with self._pace.step():
-            surveys = await self._survey(partition)
-            end = end_of(surveys.values())
-            rows = {slot: _rows_up_to(survey.rows, end) for slot, survey in surveys.items()}
-            sources = {slot: rows[slot] for slot in old if slot in rows}
-            targets = {slot: rows[slot] for slot in new if slot in rows}
-            to_copy, to_settle = compare(sources, targets, partition)
+        surveys = await self._survey(partition)
+        end = end_of(surveys.values())
+        rows = {slot: _rows_up_to(survey.rows, end) for slot, survey in surveys.items()}
+        sources = {slot: rows[slot] for slot in old if slot in rows}
+        targets = {slot: rows[slot] for slot in new if slot in rows}
+        to_copy, to_settle = compare(sources, targets, partition)
         for (source, lacking), agreed in to_copy.items():
             to_settle += await self._copy(partition, source, lacking, agreed)
         losing = [slot for slot in sources if slot not in new]
@@ -150,7 +148,10 @@ class Stream:
         if not self.suffice(partition, there):
             absent = ", ".join(self._topology.names(set(slots) - set(there)))
             raise _Waits(f"{absent}: away or unfit, and needed for partitions that move")
-        return await self._ask_all(there, Survey(partition, self.streamed.reached.get(partition), PAGE_ROWS), Surveyed)
+        survey = Survey(partition, self.streamed.reached.get(partition), self._pace.begin() * LISTED_PER_STEP)
+        surveys = await self._ask_all(there, survey, Surveyed)
+        await self._pace.rest(max(len(one.rows) for one in surveys.values()) // LISTED_PER_STEP)
+        return surveys
 
     def suffice(self, partition: int, slots: Collection[int]) -> bool:
         """Whether these are both majorities, with all who gain the partition, and all the living who give it up."""
@@ -164,24 +165,21 @@ class Stream:
         left: list[bytes] = []
         bytes_max = min(COPY_BYTES, self._pace.bytes_per_s // 4)
         while rows:
-            async with self._pace.step():
-                keys = [row.key for row in rows[: COPY_KEYS_BUSY if self._pace.is_busy else COPY_KEYS]]
-                states = await self._fetch(source, Fetch(partition, keys, bytes_max))
-                accepts, size = [], 0
-                for row, state in zip(rows, states, strict=False):
-                    if state is not None and state.record is not None and state.ballot == row.ballot:
-                        accepts.append(Accept(row.key, state.record, state.promised))
-                        size += size_of(row.key, state) * len(lacking)
-                    else:
-                        left.append(row.key)
-                rows = rows[len(states) :]
-                taken = await self._ask_all(
-                    lacking, UnderEpoch(self._topology.epoch, AcceptMany(accepts)), AcceptedMany
-                )
-                left += [accepts[at].key for at in sorted({at for one in taken.values() for at in one.left})]
+            keys = [row.key for row in rows[: self._pace.begin()]]
+            states = await self._fetch(source, Fetch(partition, keys, bytes_max))
+            accepts, size = [], 0
+            for row, state in zip(rows, states, strict=False):
+                if state is not None and state.record is not None and state.ballot == row.ballot:
+                    accepts.append(Accept(row.key, state.record, state.promised))
+                    size += size_of(row.key, state) * len(lacking)
+                else:
+                    left.append(row.key)
+            rows = rows[len(states) :]
+            taken = await self._ask_all(lacking, UnderEpoch(self._topology.epoch, AcceptMany(accepts)), AcceptedMany)
+            left += [accepts[at].key for at in sorted({at for one in taken.values() for at in one.left})]
             self.streamed.keys += len(accepts) * len(lacking)
             self.streamed.bytes += size
-            await self._pace.carried(size)
+            await self._pace.rest(len(states) * len(lacking), size)
         return left
 
     async def _fetch(self, source: int, fetch: Fetch) -> list[ReplicaState | None]:
@@ -191,11 +189,10 @@ class Stream:
         return _decode_states(fetched.states)
 
     async def _settle(self, losing: list[int], key: bytes) -> None:
-        async with self._pace.step():
-            for held in (await self._ask_all(losing, Read(key, value=True), Held)).values():
-                if held.record is not None and held.record.weak:
-                    await self._propose(key, Merge(held.record))
-            await self._propose(key, RENEW)
+        for held in (await self._ask_all(losing, Read(key, value=True), Held)).values():
+            if held.record is not None and held.record.weak:
+                await self._propose(key, Merge(held.record))
+        await self._propose(key, RENEW)
 
     async def _propose(self, key: bytes, change: Change) -> None:
         context = self._parts.context

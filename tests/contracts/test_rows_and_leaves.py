@@ -9,6 +9,7 @@ from hypothesis import strategies as st
 from kvstore.storage import Batch, Engine, Record, ReplicaState, Row, RowPage, StorageError, bounds_of, hash_of
 from kvstore.storage.ballot import NONE
 from kvstore.storage.fences import digest_of
+from kvstore.storage.record import Record
 from tests.contracts.folders import Folders, keys, run_in, states, value
 
 SPACE = 1 << 32
@@ -257,3 +258,12 @@ async def test_an_engine_that_is_not_open_lists_nothing(folders: Folders) -> Non
     ):
         with pytest.raises(StorageError, match="nothing was read or written"):
             await refused
+
+
+@pytest.mark.parametrize(("count", "error"), [(0, 0.0), (300, 0.0), (6_000, 0.1)])
+async def test_a_range_is_weighed(folders: Folders, count: int, error: float) -> None:
+    engine = await folders.opened()
+    values = {b"%05d" % number: bytes(95) if number % 3 else None for number in range(count)}
+    await engine.write(Batch(states={key: ReplicaState(5, Record(5, 5, False, one)) for key, one in values.items()}))
+    there = sum(one is not None and hash_of(key) >= SPACE // 2 for key, one in values.items())
+    assert await engine.weigh(SPACE // 2, SPACE) == pytest.approx((there, 100 * there), rel=error)

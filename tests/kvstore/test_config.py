@@ -296,3 +296,13 @@ def test_members_are_read_as_they_are_shown(names: list[str], data: Any) -> None
 def test_names(text: str) -> None:
     with pytest.raises(ValueError, match="1 to 63"):
         parse_name(text)
+
+
+def test_a_node_that_joins_needs_no_members_and_passes_over_those_that_all_nodes_are_told() -> None:
+    late = GOOD | {"name": "n4", "peer": "127.0.0.1:7104"}
+    for flags in (late, late | {"members": None}):
+        config = load_config(flags, {"KVSTORE_JOIN": "127.0.0.1:7101, http://127.0.0.1:7002/"})
+        assert config.join == (Address("127.0.0.1", 7101), Address("127.0.0.1", 7002))
+        assert config.members == (MemberAddress("n4", "127.0.0.1", 7104),)
+    assert "--peer-listen" in faults(name="n4", peer="0.0.0.0:7104", join="127.0.0.1:7101")[0]
+    assert "leave one of them out" in faults(join="127.0.0.1:7102", new_cluster="true")[0]

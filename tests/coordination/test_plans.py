@@ -1,0 +1,94 @@
+"""What steps make of a topology, and what an operator is told before he commits them."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+import pytest
+
+from kvstore.cluster.membership import epochs
+from kvstore.cluster.membership.membership import founded
+from kvstore.cluster.membership.steps import Address, Join, Leave, Replace, Replicas, Step, Zone, with_step
+from kvstore.cluster.membership.topology import Member, Topology, form
+from kvstore.cluster.moving.outcomes import Plan
+from kvstore.cluster.moving.plans import loss_of, plan_of
+from kvstore.cluster.protocol.moving_messages import Weighed
+
+WAITING = [Member("new", -1, "host", 99), Member("twin", -1, "host", 97), Member("twin", -1, "host", 98)]
+
+
+def cluster(nodes: int, replicas: int = 3, zones: str = "") -> Topology:
+    addresses = {f"n{slot}": ("host", slot) for slot in range(nodes)}
+    return form("c", addresses, dict(zip(addresses, zones, strict=False)), replicas, 64)
+
+
+def plan(topology: Topology, *steps: Step, dead: Collection[int] = ()) -> Plan:
+    weights = dict.fromkeys(range(64), Weighed(10, 1_000))
+    return plan_of(topology, epochs.begun(topology, steps, WAITING, dead), dead, weights)
+
+
+def ended(topology: Topology) -> Topology:
+    return topology if topology.move is None else ended(epochs.advanced(topology))
+
+
+@pytest.mark.parametrize(
+    ("steps", "said"),
+    [
+        ([Join("n1")], "is a member already"),
+        ([Join("typo")], "no node called typo waits"),
+        ([Join("twin")], "stop all but one"),
+        ([Leave("typo")], "the members are n0, n1, n2"),
+        ([Leave("n0"), Zone("n0", "a")], "leaves by a step that is staged"),
+        ([Leave("n0"), Leave("n1"), Leave("n2")], "the last copy of every key"),
+        ([Replace("n0", "new"), Replace("n1", "new")], "joins by a step that is staged"),
+        ([Address("n0", "HOST", 1)], "would both be at"),
+    ],
+)
+def test_steps_that_make_no_sense(steps: list[Step], said: str) -> None:
+    with pytest.raises(epochs.Impossible, match=said):
+        plan(cluster(3), *steps)
+
+
+def test_a_step_takes_the_place_of_one_that_sets_the_same() -> None:
+    staged = (Replicas(5), Join("new"), Zone("n0", "a"))
+    assert with_step(staged, Join("new")) == staged
+    assert with_step(staged, Replicas(4)) == (Replicas(4), *staged[1:])
+    assert with_step(staged, Zone("n1", "b")) == (*staged, Zone("n1", "b"))
+
+
+def test_who_replaces_a_dead_member_gets_its_zone_and_its_partitions_and_nothing_else_moves() -> None:
+    topology = cluster(6, zones="abcabc")
+    told = plan(topology, Replace("n4", "new"), dead=[4])
+    held = tuple(partition for partition, slots in enumerate(topology.homes) if 4 in slots)
+    assert [(one.source, one.target, one.partitions) for one in told.transfers] == [("n4", "new", held)]
+    assert (told.bytes, told.may_fail, told.refusals, told.members[-1].zone) == (1_000 * len(held), 0, (), "b")
+    assert "given up for dead" in told.warnings[0]
+    assert told.id != plan(topology, Replace("n4", "new")).id
+
+
+@pytest.mark.parametrize(("replicas", "dead"), [(1, [0]), (2, [0]), (3, [0, 1])])
+def test_the_last_copy_is_not_given_up(replicas: int, dead: list[int]) -> None:
+    assert "where the last copy" in plan(cluster(5, replicas), Leave("n0"), dead=dead).refusals[0]
+
+
+def test_the_living_do_not_leave_the_dead_alone() -> None:
+    assert "no majority without n2" in plan(cluster(3), Leave("n0"), dead=[2]).refusals[0]
+
+
+def test_a_loss_names_each_partition_and_what_is_left_is_spread_again() -> None:
+    topology, left = cluster(5), {3, 4}
+    forced = epochs.forced(topology, left, left, sorted(left), by=3)
+    loss, copies = loss_of(topology, forced, left), [len(left.intersection(slots)) for slots in topology.homes]
+    assert loss.forgotten == ("n0", "n1", "n2")
+    assert loss.partitions_lost == tuple(partition for partition, count in enumerate(copies) if count == 0)
+    assert loss.partitions_behind == tuple(partition for partition, count in enumerate(copies) if count == 1)
+    assert all(set(slots) == left for slots in ended(forced).homes)
+
+
+def test_copies_of_a_cluster_that_has_changed_keep_their_partitions() -> None:
+    grown = ended(epochs.begun(cluster(3), [Join("new")], WAITING, ()))
+    elsewhere = {member.name: ("elsewhere", member.slot) for member in grown.members}
+    assert founded(grown, "c", elsewhere, 3).homes == grown.homes
+    del elsewhere["n0"]
+    with pytest.raises(ValueError, match="copy the folders of all members"):
+        founded(grown, "c", elsewhere, 3)
