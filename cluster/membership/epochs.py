@@ -172,7 +172,7 @@ class _Draft:
         if name in self.members:
             return self.members[name]
         if name in self._before:
-            raise Impossible(f"{name} leaves by a step that is staged; `kvstore cluster abort` drops what is staged")
+            raise Impossible(f"{name} leaves by a step that is staged")
         raise Impossible(f"{name} is no member; the members are {', '.join(self._before)}")
 
     def _admit(self, name: str, zone: str = "") -> None:
@@ -182,7 +182,7 @@ class _Draft:
                 "learns all anew by itself"
             )
         if name in self.members:
-            raise Impossible(f"{name} joins by a step that is staged; `kvstore cluster abort` drops what is staged")
+            raise Impossible(f"{name} joins by a step that is staged")
         found = [one for one in self._waiting if one.name == name]
         if not found:
             others = f" (those that do: {', '.join(one.name for one in self._waiting)})" if self._waiting else ""

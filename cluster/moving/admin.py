@@ -63,7 +63,9 @@ class Admin:
         try:
             await self._begun(topology, with_step(cell.staged, step))
         except epochs.Impossible as reason:
-            raise ChangeRefused(f"`{step}` is not staged: {reason}") from None
+            others = ", ".join(map(str, cell.staged))
+            besides = f". Staged are: {others}; `kvstore cluster abort` drops them" if others else ""
+            raise ChangeRefused(f"`{step}` is not staged: {reason}{besides}") from None
         topology, cell = await self._cell(lambda cell: Cell(with_step(cell.staged, step)))
         return (await self._plan(topology, cell.staged))[0]
 

@@ -10,7 +10,6 @@ import contextlib
 import dataclasses
 import gc
 import os
-import secrets
 import signal
 import sys
 from collections.abc import Callable, Coroutine, Mapping, Sequence
@@ -20,16 +19,13 @@ from typing import Any
 
 import structlog
 
-from kvstore.addresses import Address
 from kvstore.cluster.clock import TEST_CLOCK, BentClock, Clock, SystemClock
+from kvstore.cluster.link.connections import FOUNDER_RETRY_S_MAX
 from kvstore.cluster.link.frames import Home
-from kvstore.cluster.link.handshake import PROTOCOL_VERSION, Identity
 from kvstore.cluster.link.transport import PeerTransport
-from kvstore.cluster.membership.membership import FORMING, Membership
-from kvstore.cluster.membership.topology import Member, Topology, form
-from kvstore.cluster.moving.entering import SLOT, facts_of, facts_of_admission
+from kvstore.cluster.membership.topology import Member, Topology
 from kvstore.cluster.node import ClusterNode, version_of
-from kvstore.cluster.protocol.messages import MOVING_PROTOCOL, Heartbeat, Request, Respond, Unfit
+from kvstore.cluster.protocol.messages import Heartbeat, Request, Respond, Unfit
 from kvstore.cluster.protocol.repair_messages import PartitionRepaired
 from kvstore.cluster.repair.amnesia.quarantine import condemn
 from kvstore.cluster.repair.amnesia.verification import RECOVERY
@@ -47,10 +43,9 @@ from kvstore.http.backend import Unreachable
 from kvstore.http.server import HttpServer
 from kvstore.logs import configure
 from kvstore.metrics import Metrics
-from kvstore.node.belonging import CLUSTER, MEMBER, known_topology
 from kvstore.node.birthplace import born_at
-from kvstore.node.joining import Joining
 from kvstore.node.measures import Measures
+from kvstore.node.standing import Standing
 from kvstore.node.view import NodeView
 from kvstore.storage import engine
 from kvstore.storage.group_commit import GroupCommit
@@ -58,7 +53,6 @@ from kvstore.storage.sqlite.engine import SqliteEngine
 from kvstore.storage.sqlite.folder import DATABASE_NAME
 
 EXIT_FAILED = 1
-OTHER_CLUSTER = "it belongs to another cluster"
 GC_OBJECTS = 50_000
 """Objects between two looks of the cycle collector: some a second under full load, each a few milliseconds."""
 SHUT_S, SHUT_STEP_S = 0.5, 0.005
@@ -71,15 +65,11 @@ class Node:
     """One node from start to stop, and what the HTTP layer asks of it (Backend); what it looks at is in view.py."""
 
     def __init__(self, config: NodeConfig, admitted_to: Topology | None = None) -> None:
-        """admitted_to: what the node that ran on this folder a moment ago was told; see `admission`."""
+        """admitted_to: what the node that ran on this folder a moment ago was told; see Standing.admission."""
         self._config, self._admitted_to = config, admitted_to
-        self._joining = Joining(config, self._identity)
-        self.admission: asyncio.Future[Topology] = asyncio.get_running_loop().create_future()
-        """The topology that has made a member of a node that was none: successor() takes its place."""
         self._clock = _clock()
         self._random = SystemRandom()  # nonces and the marks of this run are among what it is asked for
         self._tasks = Tasks()
-        self._run = secrets.token_hex(8)
         self._use_folder()
         self._is_draining = False
         self.metrics = Metrics()
@@ -100,25 +90,15 @@ class Node:
         except engine.FolderDamaged as damage:
             await self._begin_anew(damage)
         place = born_at(config.data / DATABASE_NAME)
-        if (admitted := self._admitted_to) is not None:
-            facts = self._ownership | facts_of_admission(admitted, admitted.by_name[config.name].slot)
-            await self._engine.write(engine.Batch(facts=facts))
-        known = await known_topology(config, self._engine, place, self._clock.wall_ms(), self._ask_members)
-        if known is None:
-            self._membership = self._new_membership()
-        else:
-            self._membership = Membership(known, unheard=set(), on_formed=self._remember)
-        topology = self._membership.topology
-        self.slot = int(self._engine.facts.get(SLOT) or topology.by_name[config.name].slot)
-        self._is_new = known is None and bool(config.join)
-        if known is not None and config.join and len(known.members) == 1 and not known.is_changed:
-            await self._refuse_unless_alone()
+        standing = self.standing = Standing(config, self._engine, self._commits, self._tasks)
+        await standing.find(place, self._clock.wall_ms(), self._admitted_to)
+        self.slot, self._membership, topology = standing.slot, standing.membership, standing.topology()
         home = Home(
-            identity=self._identity,
+            identity=standing.identity,
             secret=config.cluster_secret,
             clock=self._clock,
             random=self._random,
-            topology=lambda: self._membership.topology,
+            topology=standing.topology,
             admit=self._membership.admit,
             on_request=self._on_request,
             why_refuse=self._why_refuse,
@@ -130,7 +110,7 @@ class Node:
         self._transport = PeerTransport(home, self._tasks)
         self._cluster = ClusterNode(
             slot=self.slot,
-            topology=lambda: self._membership.topology,
+            topology=standing.topology,
             engine=self._engine,
             commits=self._commits,
             transport=self._transport,
@@ -151,19 +131,18 @@ class Node:
         self.admin = self._cluster.admin
         self._commits.start()
         await self._cluster.load()
-        self._view = NodeView(
-            config, self._membership, self._cluster, self._transport, lambda: self._is_draining, self._why_outside
-        )
+        self._view = NodeView(config, standing, self._cluster, self._transport, lambda: self._is_draining)
         self._http = HttpServer(config, self, self._cluster.locks, self._view, self.metrics, self._clock.wall_ms)
-        measures = Measures(self._cluster, self._engine, self._commits, lambda: self._membership.topology, self._clock)
+        measures = Measures(self._cluster, self._engine, self._commits, standing.topology, self._clock)
         measures.register(self.metrics)
         listen = config.peer_listen or config.peer
-        self._look_where_it_stands()
         await self._transport.start(listen.host, listen.port, self.slot)
-        if not self._is_new:
+        if standing.is_founding and len(topology.members) == 1:  # has it founded one before, which has grown since?
+            await until(lambda: standing.topology().is_changed, 3 * FOUNDER_RETRY_S_MAX)
+        if not standing.is_joining:
             await self._cluster.start()
         self._view.has_started()
-        if known is not None and self._is_member:
+        if standing.is_member and not standing.is_founding:
             await until(lambda: not self._view.unready(), SHUT_S, SHUT_STEP_S)
         await self._http.start()
         self._http_address = self._http.address
@@ -214,101 +193,19 @@ class Node:
 
     # -- membership --------------------------------------------------------------------------------------------
 
-    def _new_membership(self) -> Membership:
-        """A new folder forms the first topology; one that is to join has none that could be acted under."""
-        config = self._config
-        if config.join:
-            alone = (Member(config.name, 0, config.reached_at.host, config.reached_at.port, config.zone),)
-            nothing = Topology(config.cluster_name, FORMING, alone, config.replicas, config.partitions)
-            return Membership(nothing, unheard={config.name}, on_formed=self._remember)
-        zones = {member.name: member.zone for member in config.members}
-        unheard = {name for name, zone in zones.items() if not zone} - {config.name} if config.zone else set()
-        zones[config.name] = config.zone
-        addresses = {member.name: (member.host, member.port) for member in config.members}
-        topology = form(
-            config.cluster_name,
-            addresses,
-            zones,
-            config.replicas,
-            config.partitions,
-            is_of_copies=config.new_cluster,
-        )
-        membership = Membership(topology, unheard=unheard, on_formed=self._remember)
-        if membership.is_formed:
-            self._remember(topology)
-        return membership
-
-    @property
-    def _ownership(self) -> dict[str, bytes]:
-        return {MEMBER: self._config.name.encode(), CLUSTER: self._config.cluster_name.encode()}
-
-    def _remember(self, topology: Topology) -> None:
-        for fact in (self._ownership | facts_of(topology, topology.by_name[self._config.name].slot)).items():
-            self._commits.set_fact(*fact)
-        self._is_serving = True
-
-    def _identity(self, topology: Topology | None = None) -> Identity:
-        config, topology = self._config, topology or self._membership.topology
-        return Identity(
-            MOVING_PROTOCOL if topology.is_changed else PROTOCOL_VERSION,
-            topology.cluster_id,
-            config.name,
-            f"{self._engine.incarnation}.{self._run}",
-            topology.by_name.get(config.name, config).zone,
-            str(config.http),
-        )
-
-    async def _ask_members(self, known: Topology, peers: Sequence[Address]) -> Topology | str:
-        return await Joining(self._config, lambda: self._identity(known)).ask(peers)
-
-    async def _refuse_unless_alone(self) -> None:
-        """Who was a cluster of one would go on as that, and its operator wait for it to join."""
-        told = await self._joining.ask_seeds()
-        if isinstance(told, str) and OTHER_CLUSTER in told:
-            raise engine.FolderUnusable(
-                f"{self._config.data} belongs to a cluster of its own, whose keys can't be merged into another's. "
-                "Nothing was touched; to join, give this node an empty folder"
-            )
-
     def _learn(self, topology: Topology) -> None:
-        if self._membership.topology.is_changed or topology.name_of(self.slot) == self._config.name:
+        if self.standing.keeps_slot_in(topology):
             self._cluster.learn(topology)
-        elif topology.is_changed and self._config.name in topology.by_name:
-            settle(self.admission, topology)  # a new folder among copies, which have kept their slots
 
     def _enter(self, topology: Topology) -> None:
-        was_member = self._is_member
         self._transport.meet(topology)
-        self._membership.enter(topology)
-        for fact in self._ownership.items():
-            self._commits.set_fact(*fact)
-        if was_member:
-            self._look_where_it_stands()
-
-    @property
-    def _is_member(self) -> bool:
-        return not self._is_new and self.slot in self._membership.topology.by_slot
-
-    def _why_outside(self) -> str | None:
-        topology = self._membership.topology
-        if not self._is_member:
-            how = "is no member of a cluster" if self._is_new else "was removed from its cluster, and may be stopped"
-            return f"this node {how}; {self._joining.state}"
-        return "this node is leaving its cluster" if topology.is_ending and self.slot in topology.leaving else None
-
-    def _look_where_it_stands(self) -> None:
-        self._is_serving = self._membership.is_formed and self._why_outside() is None
-        if (reason := self._why_outside()) is not None:
+        self.standing.enter(topology)
+        if (reason := self.standing.why_outside()) is not None:
             self._cluster.locks.desk.stop_waiting(reason)
-        if not self._is_member:
-            self._tasks.spawn(self._wait_for_admission(), "wait to be admitted")
-
-    async def _wait_for_admission(self) -> None:
-        self.admission.set_result(await self._joining.admitted(None if self._is_new else self._membership.topology))
 
     def successor(self) -> Node:
         """The member that this node has become, to be started when this one has stopped."""
-        return Node(dataclasses.replace(self._config, http=self._http_address), self.admission.result())
+        return Node(dataclasses.replace(self._config, http=self._http_address), self.standing.admission.result())
 
     # -- what peers ask ----------------------------------------------------------------------------------------
 
@@ -319,13 +216,10 @@ class Node:
             respond(token, Unfit("this node's topology is still forming"))
 
     def _on_knock(self, cluster: str, candidate: Member | None) -> str | None:
-        if not self._is_member or not self._membership.is_formed:
-            return "it is no member of a cluster itself"
-        if cluster not in (self._membership.topology.cluster_id, self._config.cluster_name):
-            return f"{OTHER_CLUSTER}, called {self._config.cluster_name}; see --cluster-name"
-        if candidate is not None:
+        reason = self.standing.why_not_of(cluster)
+        if reason is None and candidate is not None:
             self.admin.called(candidate)
-        return None
+        return reason
 
     def _why_refuse(self, name: str) -> str | None:
         member = self._membership.topology.by_name.get(name)
@@ -334,11 +228,11 @@ class Node:
     # -- Backend -----------------------------------------------------------------------------------------------
 
     def _unavailable(self, needed: int) -> Unavailable:
-        return Unavailable(needed, 0, (), self._why_outside() or "")
+        return Unavailable(needed, 0, (), self.standing.why_outside() or "")
 
     def begin_read(self, request: ReadRequest, on_outcome: Callable[[Any], None]) -> None:
         """See Backend."""
-        if not self._is_serving:
+        if not self.standing.is_serving:
             on_outcome(self._unavailable(request.needed))
         elif request.fence is None:
             self._cluster.begin_read(request, on_outcome)
@@ -347,7 +241,7 @@ class Node:
 
     def begin_write(self, request: WriteRequest, on_outcome: Callable[[Any], None]) -> None:
         """See Backend."""
-        if not self._is_serving:
+        if not self.standing.is_serving:
             on_outcome(self._unavailable(request.needed))
         elif request.fence is None:
             self._cluster.begin_write(request, on_outcome)
@@ -358,14 +252,14 @@ class Node:
         self, requests: Sequence[WriteRequest], timeout_s: float, on_outcomes: Callable[[WriteOutcomes], None]
     ) -> None:
         """See Backend."""
-        if self._is_serving:
+        if self.standing.is_serving:
             self._cluster.begin_writes(requests, timeout_s, on_outcomes)
         else:
             on_outcomes([(place, self._unavailable(request.needed)) for place, request in enumerate(requests)])
 
     async def list(self, request: ListRequest) -> ListOutcome:
         """See Backend."""
-        if not self._is_serving:
+        if not self.standing.is_serving:
             return self._unavailable(request.needed)
         return await self._cluster.page(request)
 
@@ -377,8 +271,8 @@ class Node:
 
     async def repair(self, partition: int, timeout_s: float) -> PartitionRepaired | str:
         """See Backend."""
-        if not self._is_serving:
-            return self._why_outside() or "the cluster's first topology is still forming"
+        if not self.standing.is_serving:
+            return self.standing.why_outside() or "the cluster's first topology is still forming"
         return await self._cluster.repair(partition, timeout_s)
 
     # -- failing -----------------------------------------------------------------------------------------------
@@ -437,7 +331,7 @@ async def serve(config: NodeConfig) -> int:
             await node.stop()
             node = Node(config)
             await node.start()
-        while stop not in (await asyncio.wait([stop, node.admission], return_when=asyncio.FIRST_COMPLETED))[0]:
+        while stop not in (await asyncio.wait([stop, node.standing.admission], return_when=asyncio.FIRST_COMPLETED))[0]:
             await node.stop()
             node = node.successor()
             await node.start()

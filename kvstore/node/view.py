@@ -6,11 +6,11 @@ from collections.abc import Callable, Sequence
 
 from kvstore.cluster.link.transport import PeerTransport
 from kvstore.cluster.membership.fitness import WORDS, Bar
-from kvstore.cluster.membership.membership import Membership
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.node import ClusterNode
 from kvstore.config import NodeConfig
 from kvstore.http.backend import MemberState, MemberView
+from kvstore.node.standing import Standing
 
 MEETING_S = 1.5
 """How long a node that has just started waits for all its peers before it calls itself ready: nodes that see
@@ -23,15 +23,13 @@ class NodeView:
     def __init__(
         self,
         config: NodeConfig,
-        membership: Membership,
+        standing: Standing,
         cluster: ClusterNode,
         transport: PeerTransport,
         is_draining: Callable[[], bool],
-        why_outside: Callable[[], str | None],
     ) -> None:
-        """why_outside(): why this node takes no requests as one that is no member, or soon none."""
-        self._why_outside = why_outside
-        self._membership, self._cluster, self._transport = membership, cluster, transport
+        self._why_outside = standing.why_outside
+        self._membership, self._cluster, self._transport = standing.membership, cluster, transport
         self._clock, self._is_draining = transport.home.clock, is_draining
         self.slot, self.node_name, self.cluster_name = cluster.slot, config.name, config.cluster_name
         self._met_by_s = float("inf")

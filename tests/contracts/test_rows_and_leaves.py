@@ -9,7 +9,6 @@ from hypothesis import strategies as st
 from kvstore.storage import Batch, Engine, Record, ReplicaState, Row, RowPage, StorageError, bounds_of, hash_of
 from kvstore.storage.ballot import NONE
 from kvstore.storage.fences import digest_of
-from kvstore.storage.record import Record
 from tests.contracts.folders import Folders, keys, run_in, states, value
 
 SPACE = 1 << 32

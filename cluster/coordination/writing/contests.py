@@ -29,7 +29,7 @@ from kvstore.storage.ballot import NONE
 
 MOMENT_S = 0.1
 """For so long the one who was told has the key for himself: time enough to read and write it from another city."""
-HELD_S_MAX = 1.0
+HELD_S_MAX = 0.75
 """Nobody waits longer to hear of his refusal. Who comes again is where he was in the line."""
 RETRY_AFTER_S = 0.1
 

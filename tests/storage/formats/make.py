@@ -16,6 +16,7 @@ import tempfile
 import time
 from pathlib import Path
 from typing import Any, cast
+from urllib.request import Request, urlopen
 
 import msgspec
 
@@ -27,6 +28,7 @@ from kvstore.storage.shared_file.file import SharedFile
 from kvstore.storage.shared_file.rows import Cell
 from kvstore.storage.shared_file.transaction import Reading
 from kvstore.storage.sqlite.engine import SqliteEngine
+from tests.cluster.harness import wait_until
 from tests.cluster.ports import PortBlock
 
 HERE = Path(__file__).parent
@@ -35,18 +37,33 @@ LASTING = 40_000_000.0
 
 
 def write_node(folder: Path) -> None:
-    """Fills a node's folder with a bit of everything, and kills the node: its log is part of the sample."""
-    ports = PortBlock()
-    http, peer = f"127.0.0.1:{ports.base}", f"127.0.0.1:{ports.base + 100}"
-    addresses = ("--http", http, "--peer", peer, "--members", f"n1={peer}")
-    node = subprocess.Popen([sys.executable, "-m", "kvstore", "serve", "--name", "n1", "--data", folder, *addresses])
-    try:
-        with kvstore.connect(f"http://{http}", timeout=60) as db:
-            fill(db)
-    finally:
-        node.send_signal(signal.SIGKILL)
-        node.wait()
-        ports.release()
+    """Fills a node's folder with a bit of everything, and kills the node in the middle of a change of members, after
+    one that was aborted: its log is part of the sample."""
+    ports, program = PortBlock(), [sys.executable, "-m", "kvstore"]
+    endpoint, peer = f"http://127.0.0.1:{ports.base}", f"127.0.0.1:{ports.base + 100}"
+
+    def serve(index: int, data: Path | str, *flags: str) -> subprocess.Popen[bytes]:
+        addresses = ("--http", f"127.0.0.1:{ports.base + index}", "--peer", f"127.0.0.1:{ports.base + 100 + index}")
+        return subprocess.Popen([*program, "serve", "--name", f"n{index + 1}", "--data", data, *addresses, *flags])
+
+    def begin_to_join() -> None:
+        subprocess.run([*program, "cluster", "join", "n2", "--endpoints", endpoint], check=True)
+        urlopen(Request(f"{endpoint}/v1/cluster/commit", b"{}", {"Content-Type": "application/json"})).close()
+        wait_until(lambda: b"streaming" in urlopen(f"{endpoint}/v1/cluster/progress").read(), "the stream")
+
+    with tempfile.TemporaryDirectory() as other:
+        nodes = serve(0, folder, "--members", f"n1={peer}"), serve(1, other, "--join", peer, "--move-bytes-per-s=1KiB")
+        try:
+            with kvstore.connect(endpoint, timeout=60) as db:
+                fill(db)
+            begin_to_join()
+            subprocess.run([*program, "cluster", "abort", "--endpoints", endpoint], check=True)
+            begin_to_join()
+        finally:
+            for node in nodes:
+                node.send_signal(signal.SIGKILL)
+                node.wait()
+            ports.release()
 
 
 def write_file(path: Path) -> None:

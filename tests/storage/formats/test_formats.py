@@ -1,6 +1,6 @@
 """What earlier versions wrote opens whole: a node's folder whose process was killed, and an embedded file.
 
-Each stored format has a sample beside this file, named for the commit that wrote it. make.py makes the next one.
+Each stored format has a sample beside this file, named for the version that wrote it. make.py makes the next one.
 """
 
 from __future__ import annotations
@@ -11,6 +11,8 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from kvstore.cluster.membership.topology import decode_topology, encode_topology
+from kvstore.cluster.moving.entering import TOPOLOGY
 from tests.storage.formats.make import HERE, Sample, read
 
 
@@ -23,3 +25,5 @@ def test_a_sample_is_read_as_it_was_written(archive: Path, tmp_path: Path) -> No
     expected = msgspec.msgpack.decode((root / "expected.msgpack").read_bytes(), type=Sample)
     assert len(expected.states) > 30 < len(expected.entries)
     assert read(root) == expected
+    topology = expected.facts[TOPOLOGY]
+    assert encode_topology(decode_topology(topology)) == topology, "nodes of two versions compare its checksum"

@@ -1,0 +1,44 @@
+"""What protocol 5 has added, as it is on the wire: later versions must read it, to be upgraded to node by node."""
+
+from __future__ import annotations
+
+from kvstore.cluster.link.frames import Replies, Requests, decode_replies, decode_requests
+from kvstore.cluster.link.handshake import Proof, Rejected, decode_greeting
+from kvstore.cluster.protocol import moving_messages as moving
+from kvstore.cluster.protocol.messages import Alive, Heartbeat, OnTopology, Prepare, Read, UnderEpoch
+from kvstore.storage.engine import Row
+
+REQUESTS = [
+    Heartbeat(1, 2, 3, 4, "folder", 6, protocol=5),
+    UnderEpoch(epoch=6, request=Read(b"k", True)),
+    OnTopology(Prepare(b"7", 8)),
+    moving.HandOver(slot=1),
+    moving.Survey(partition=1, after=(2, b"k"), limit=3),
+    moving.Fetch(partition=1, keys=[b"k"], bytes_max=2),
+    moving.RaiseMarks(partition=1, floor=2, promise=3),
+    moving.Weigh(partition=1),
+    moving.Report(is_streamed=True),
+]
+REPLIES = [
+    Alive(1, 2, protocol=5),
+    moving.Done(),
+    moving.Surveyed(rows=[Row(b"k", 3, 2, 1, False, 0)], complete=True, floor=1, promise=2),
+    moving.Fetched(states=b"s", checksum=1),
+    moving.Weighed(keys=1, bytes=2),
+    moving.Reported(1, True, False, True, unreached=[2], owes=3, shares={4: 0.5}, keys=5, bytes=6, waits="n1"),
+]
+
+
+def test_protocol_5_is_read_as_it_was_written() -> None:
+    requests = bytes.fromhex(
+        "95070809999200980a01020304a6666f6c646572060592019332069301c4016bc3920292339302c40137089203923401920494350192"
+        "02c4016b03920594360191c4016b0292069437010203920792380192089239c3c40174"
+    )
+    replies = bytes.fromhex(
+        "9407969200991d010200c000c3000592019132920295339197c4016b030201c20000c3010292039334c401730192049335010292059b"
+        "3601c3c2c39102038104cb3fe00000000000000506a26e310000"
+    )
+    assert decode_requests(requests) == Requests(7, 8, 9, list(enumerate(REQUESTS)), topology=b"t")
+    assert decode_replies(replies) == Replies(7, list(enumerate(REPLIES)))
+    assert decode_greeting(bytes.fromhex("9403c401700792a4686f737401")) == Proof(b"p", epoch=7, peer=("host", 1))
+    assert decode_greeting(bytes.fromhex("9305a26e6fc40174")) == Rejected("no", topology=b"t")
