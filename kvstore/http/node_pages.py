@@ -58,6 +58,8 @@ async def overview(visit: Visit) -> Answer:
 async def placement(visit: Visit) -> Answer:
     """GET /v1/cluster/partitions: the replica set of a key, and with versions=true what each replica holds."""
     view, choice = visit.service.view, visit.choice
+    if not view.topology.epoch:
+        raise Problem("quorum-unavailable", "This node is no member of a cluster, and knows no replicas. Ask a member.")
     held = await visit.service.backend.versions(choice.key, choice.timeout_s) if choice.versions else None
     topology = view.topology  # as it is after the wait, like the members
     partition = partition_of(choice.key, topology.partitions)
