@@ -7,7 +7,9 @@ import signal
 import subprocess
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
+from threading import Thread
 from typing import Any
 
 from tests.cluster.cli_runner import Cli
@@ -152,6 +154,34 @@ def test_a_node_is_replaced_another_moves_and_a_lost_majority_is_given_up(tmp_pa
         assert list(members(last)) == ["n1", "n2", "n4"]
         assert do(last, f"recover --accept-data-loss --loss {looked.json()['id']}")["is_done"]
         assert kept(cluster, "n4") == VALUES
+
+
+def test_a_commit_whose_request_and_then_whose_answer_is_lost_is_made_once(tmp_path: Path) -> None:
+    losses = ["request", "answer"]
+
+    class Proxy(BaseHTTPRequestHandler):
+        def do_GET(self) -> None:
+            body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
+            lost = losses.pop(0) if self.path.endswith("commit") and losses else None
+            if lost == "request":
+                return
+            with closing(Client(cluster.http_address("n1"))) as node:
+                answer = node.call(self.command, self.path, body, {"Content-Type": "application/json"})
+            if lost is None:
+                self.send_response(answer.status)
+                self.end_headers()
+                self.wfile.write(answer.body)
+
+        def do_POST(self) -> None:
+            self.do_GET()
+
+    with ClusterHarness(tmp_path, 1) as cluster, ThreadingHTTPServer(("127.0.0.1", 0), Proxy) as proxy:
+        Thread(target=proxy.serve_forever, daemon=True).start()
+        try:
+            end = do(Cli([f"127.0.0.1:{proxy.server_port}"]), "zone n1 east", "commit")
+        finally:
+            proxy.shutdown()
+    assert (end["state"], end["change"], losses) == ("done", 2, [])
 
 
 def test_dev_starts_again_after_one_of_its_nodes_has_left(dev: Dev) -> None:
