@@ -81,8 +81,12 @@ CASES = [
     for fate in ("restarts", "stays-dead")
     if fate == "restarts" or party == "gainer" or (party != "all" and change.nodes > 1 and not change.dead)
     for moment in change.moments
+] + [
+    f"{name}/majority/{moment}/stays-dead"
+    for name in ("join", "leave", "replace", "abort")
+    for moment in CHANGES[name].moments
 ]
-"""Nobody stays dead without whom there is no majority."""
+"""A lost majority is given up by `recover`; without load, so that what is left has all that was written."""
 
 
 class Crash:
@@ -92,7 +96,8 @@ class Crash:
         name, party, self._moment, fate = case.split("/")
         self._world, self._change, self._stays_dead = world, CHANGES[name], fate == "stays-dead"
         self._operator = Operator(world, "operator", 0)
-        self._victims = world.machines if party == "all" else [self._machine_of(party)]
+        self._victims = {"all": world.machines, "majority": world.machines[:2]}.get(party) or [self._machine_of(party)]
+        self._loses_majority = party == "majority"
         self._seen: set[str] = set()
 
     def _machine_of(self, party: str) -> Machine:
@@ -117,22 +122,33 @@ class Crash:
             world.machines[host_of(change.dead)].stays_dead = True
             world.machines[host_of(change.dead)].kill("for good")
         world.watch = self._watch
-        while not world.topology.is_changed:
+        while not (world.topology.is_changed or self._is_lost):
             if not await operator.commit(self._somebody(), change.steps):
                 await asyncio.sleep(DOWN_S)
         if change.is_aborted:
             await until(lambda: "mid-stream" in self._seen, END_S, 0.005)
             await self._abort()
         await world.until(lambda: self._moment in self._seen, END_S, f"the change comes to {self._moment}")
-        if self._stays_dead:
+        if self._is_lost:
+            await self._recover()
+        elif self._stays_dead:
             await until(lambda: world.topology.move is None, PATIENCE_S, 0.1)
             await self._abort()
         await world.until(lambda: world.topology.move is None, END_S, "the change ends")
         if not self._stays_dead and world.topology.last_move.phase is not change.phases[-1]:
             raise Violation(f"the change is {world.topology.last_move.phase}, and was not meant to be")
 
+    @property
+    def _is_lost(self) -> bool:
+        return self._loses_majority and self._moment in self._seen
+
+    async def _recover(self) -> None:
+        await asyncio.sleep(PATIENCE_S)
+        if not await self._operator.recover(self._somebody()):
+            raise Violation("the majority is lost, and can't be given up")
+
     async def _abort(self) -> None:
-        while self._world.topology.last_move.may_abort:
+        while self._world.topology.last_move.may_abort and not self._is_lost:
             await self._operator.abort(self._somebody())
             await asyncio.sleep(0.01)
 
@@ -173,6 +189,8 @@ def run_case(case: str, *, tells: bool = False) -> None:
     """Raises Violation."""
     change = CHANGES[case.partition("/")[0]]
     options = replace(LOAD, nodes=change.nodes, spares=sum(isinstance(step, Join | Replace) for step in change.steps))
+    if "/majority/" in case:
+        options = replace(options, clients=0)
     try:
         run_seed(crc32(case.encode()), options, tells=tells, script=lambda world: Crash(world, case).run())
     except Violation as violation:

@@ -8,7 +8,7 @@ from typing import Any
 
 from kvstore.cluster.membership.steps import Balance, Join, Leave, Replace, Replicas, Step, Zone
 from kvstore.cluster.moving.admin import Admin
-from kvstore.cluster.moving.outcomes import ChangeError, Plan, Progress
+from kvstore.cluster.moving.outcomes import ChangeError, Loss, Plan, Progress
 from kvstore.cluster.node import ClusterNode
 from kvstore.cluster.tasks import until
 from tests.simulation.clients import Client
@@ -54,6 +54,10 @@ class Operator(Client):
         if isinstance(told, Progress):
             self.world.epochs.aborted(told)
         return isinstance(told, Progress)
+
+    async def recover(self, host: int) -> bool:
+        """Whether it was told that the cluster goes on without its lost majority."""
+        return isinstance(await self._ask(host, "recovers", lambda admin: admin.recover(accept=True)), Loss)
 
     async def _ask(self, host: int, what: str, work: Callable[[Admin], Awaitable[Any]]) -> Any:
         async def answer(node: ClusterNode) -> Any:
