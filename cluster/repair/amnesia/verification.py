@@ -97,6 +97,8 @@ class Verification:
         "nothing" to the next folder, too; so it has not answered. That it remembers more counts all the same.
         """
         if bars & Bar.RECOVERING:
+            if self._is_all_that_is_left(slot):
+                self._answered.add(slot)
             return self.look()
         reason = self._contradiction(slot, remembered)
         if reason is not None and bars & Bar.UNVERIFIED:
@@ -107,6 +109,11 @@ class Verification:
             self._answered.add(slot)
             self._recalls[slot] = recall
         return self.look()
+
+    def _is_all_that_is_left(self, recovering: int) -> bool:
+        """Of two members: nobody else could remember this one, and the other can recover from nobody else. Not where
+        this folder is new or a copy, for then both have lost something."""
+        return set(self._members()) == {self._own_slot, recovering} and self._began_with > 0 and not self.is_copied
 
     def look(self) -> Standing:
         """Where this node stands by now."""
