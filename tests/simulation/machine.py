@@ -1,6 +1,6 @@
 """A machine: a disk that outlives what runs on it, two clocks that need not be right, and one process at a time.
 
-The process is the real ClusterNode over the real GroupCommit and the engine's crashable twin. Killed at any moment, it
+The process is the real Standing, ClusterNode and GroupCommit over the engine's crashable twin. Killed at any moment, it
 loses what was not committed; started again, it has what its folder has: its own, a new one, or an older copy of it.
 """
 
@@ -10,18 +10,16 @@ import asyncio
 from collections.abc import Callable, Coroutine
 from copy import deepcopy
 from random import Random
-from types import SimpleNamespace
 from typing import Any, TypeVar
 
-from kvstore.addresses import Address
 from kvstore.cluster.link.frames import Home
 from kvstore.cluster.link.handshake import PROTOCOL_VERSION, Identity
-from kvstore.cluster.membership.topology import Member, Topology, decode_topology, encode_topology
-from kvstore.cluster.moving.entering import SLOT, TOPOLOGY, facts_of_admission
+from kvstore.cluster.membership.topology import Member, Topology
 from kvstore.cluster.node import ClusterNode
 from kvstore.cluster.tasks import Tasks
-from kvstore.node.joining import Joining
-from kvstore.storage.engine import Batch, StorageError
+from kvstore.config import NodeConfig, load_config
+from kvstore.node.standing import Standing
+from kvstore.storage.engine import Batch, CommitFailed, DiskFull
 from kvstore.storage.group_commit import GroupCommit
 from tests.simulation.loop import WALL_START_MS, Life, SimulationLoop
 from tests.simulation.network import ADDRESS, FIRST_PORT, Network, SimulatedTransport
@@ -29,6 +27,7 @@ from tests.simulation.options import Options
 from tests.storage.memory_engine import MemoryEngine, MemoryFolder
 
 Result = TypeVar("Result")
+CLUSTER_NAME = "simulation"
 RESERVE_BYTES = 1 << 20
 PLENTY_BYTES = 1 << 40
 
@@ -98,6 +97,8 @@ class Process:
         self.calls: dict[int, asyncio.Future[Any]] = {}
         self.random = random
         self.is_serving = False
+        self._commits = GroupCommit(engine, self._commit_failed)
+        self._standing = Standing(machine.config(), engine, self._commits, self.tasks)
         self.node: ClusterNode
 
     @property
@@ -108,27 +109,24 @@ class Process:
     @property
     def is_outside(self) -> bool:
         """Whether it turns applications away, for it is no member, or about to be none."""
-        return not self.is_member or (self.topology.is_ending and self.slot in self.topology.leaving)
+        return not self._standing.is_serving
 
     async def run(self, admitted_to: Topology | None) -> None:
-        """Starts the node, as kvstore/node/node.py does. In its own life."""
-        engine, name, options = self.engine, self.machine.name, self.machine.options
-        await engine.open()
-        commits = self._commits = GroupCommit(engine, self._commit_failed)
-        if admitted_to is not None:
-            try:
-                await engine.write(Batch(facts=facts_of_admission(admitted_to, admitted_to.by_name[name].slot)))
-            except StorageError as error:
-                self._commit_failed(error)
-                return
-        if TOPOLOGY in engine.facts:
-            self.topology = decode_topology(engine.facts[TOPOLOGY])
-        elif self.machine.joins:
-            await self._wait_for_admission(None)
+        """Starts the node, as kvstore/node/node.py does, and stops it once it is admitted. In its own life."""
+        standing, place = self._standing, f"{self.machine.place}{'-copied' if self.is_copy else ''}"
+        await self.engine.open()
+        try:
+            await standing.find(place, self.clock.wall_ms(), admitted_to)
+        except (CommitFailed, DiskFull) as error:
+            self._commit_failed(error)
             return
-        else:
-            commits.set_fact(TOPOLOGY, encode_topology(self.topology))
-        self.slot = int(engine.facts.get(SLOT) or self.topology.by_name[name].slot)
+        if not standing.is_joining:
+            self.slot, self.topology = standing.slot, standing.topology()
+            await self._serve(place)
+        await self.stop(await standing.admission)
+
+    async def _serve(self, place: str) -> None:
+        options, commits = self.machine.options, self._commits
         self.node = ClusterNode(
             slot=self.slot,
             topology=lambda: self.topology,
@@ -138,7 +136,7 @@ class Process:
             clock=self.clock,
             random=self.random,
             tasks=self.tasks,
-            place=f"{self.machine.place}{'-copied' if self.is_copy else ''}",
+            place=place,
             cache_bytes_max=options.cache_bytes_max,
             clock_offset_max_s=options.clock_offset_max_s,
             disk_reserve_bytes=RESERVE_BYTES,
@@ -165,7 +163,6 @@ class Process:
         await self.node.load()
         if not self.is_copy:
             self.machine.network.processes[self.host] = self
-        self._look_where_it_stands()
         self.transport.start()
         await self.node.start()
         self.is_serving = True
@@ -179,33 +176,19 @@ class Process:
         self.machine.network.loop.call_soon(self.machine.succeed, self, admitted_to, context=self.machine.outside)
 
     def _enter(self, topology: Topology) -> None:
-        was_member = self.is_member
         self.transport.meet(topology)
         self.topology = topology
+        self._standing.enter(topology)
+        if (reason := self._standing.why_outside()) is not None:
+            self.node.locks.desk.stop_waiting(reason)
         if not self.is_copy:
             self.machine.entered(self.machine, topology)
-        if was_member:
-            self._look_where_it_stands()
 
-    def _look_where_it_stands(self) -> None:
-        if self.is_outside:
-            self.node.locks.desk.stop_waiting("this node leaves")
-        if not self.is_member:
-            self.tasks.spawn(self._wait_for_admission(self.topology), "wait to be admitted")
-
-    async def _wait_for_admission(self, known: Topology | None) -> None:
-        if not self.is_copy:
-            peers = [Address(ADDRESS, FIRST_PORT + host) for host in range(self.machine.options.hosts)]
-            config = SimpleNamespace(
-                name=self.machine.name, reached_at=peers[self.host], join=peers, cluster_secret=b""
-            )
-            await self.stop(await Joining(config, lambda: self.identity).admitted(known))
-
-    def _on_knock(self, cluster: str, candidate: Member) -> str | None:
-        if not self.is_member:
-            return "it is no member itself"
-        self.node.admin.called(candidate)
-        return None
+    def _on_knock(self, cluster: str, candidate: Member | None) -> str | None:
+        reason = self._standing.why_not_of(cluster)
+        if reason is None and candidate is not None:
+            self.node.admin.called(candidate)
+        return reason
 
     def _why_refuse(self, name: str) -> str | None:
         member = self.topology.by_name.get(name)
@@ -241,6 +224,14 @@ class Machine:
         """When it lost its memory, or some of it."""
         self.told: Callable[[Machine, Batch], None] = lambda machine, batch: None
         self.entered: Callable[[Machine, Topology], None] = lambda machine, topology: None
+
+    def config(self) -> NodeConfig:
+        """The settings that say who it is, and whom it belongs to. Nothing is opened at their folder and addresses."""
+        peers = [f"{ADDRESS}:{FIRST_PORT + host}" for host in range(self.options.hosts)]
+        members = ",".join(f"{member.name}={member.peer}" for member in self.first.members)
+        flags = {"name": self.name, "cluster_name": CLUSTER_NAME, "data": self.name, "peer": peers[self.host]}
+        flags |= {"http": f"{ADDRESS}:{FIRST_PORT - 1}", "partitions": str(self.first.partitions)}
+        return load_config(flags | ({"join": ",".join(peers)} if self.joins else {"members": members}), {})
 
     def new_folder(self) -> MemoryFolder:
         """An empty one."""

@@ -160,7 +160,7 @@ class Network:
         self.loop.call_at(arrival_s, deliver, *arguments, context=life.context)
 
     async def knock(
-        self, address: str, port: int, identity: Identity, secret: bytes, waits_at: tuple[str, int]
+        self, address: str, port: int, identity: Identity, secret: bytes, waits_at: tuple[str, int] | None
     ) -> Topology | str:
         """In place of that of cluster/link/knocking.py."""
         source, host = host_of(identity.name), port - FIRST_PORT
@@ -170,7 +170,8 @@ class Network:
         if target.life.is_paused or not self.is_open(source, host):
             await asyncio.sleep(KNOCK_S)
             return "it does not answer in time"
-        told = target.home.on_knock(identity.cluster_id, Member(identity.name, -1, *waits_at)) or target.topology
+        candidate = waits_at and Member(identity.name, -1, *waits_at)
+        told = target.home.on_knock(identity.cluster_id, candidate) or target.topology
         await asyncio.sleep(min(4 * self.delay_s(self.links[host, source]), KNOCK_S))
         return told
 

@@ -37,7 +37,7 @@ from tests.simulation.clients import Client, Holder, Voter
 from tests.simulation.epochs import Epochs
 from tests.simulation.journal import Journal, Violation
 from tests.simulation.loop import SimulationLoop, own_life
-from tests.simulation.machine import PLENTY_BYTES, Machine
+from tests.simulation.machine import CLUSTER_NAME, PLENTY_BYTES, Machine
 from tests.simulation.network import ADDRESS, FIRST_PORT, Network, Weather, host_of
 from tests.simulation.operators import Operator
 from tests.simulation.options import Options, draw
@@ -96,7 +96,7 @@ class World:
     def __post_init__(self) -> None:
         options, random = self.options, Random(f"world of {self.seed}")
         addresses = {f"n{host}": (ADDRESS, FIRST_PORT + host) for host in range(options.nodes)}
-        first = form("simulation", addresses, {}, 3, options.partitions)
+        first = form(CLUSTER_NAME, addresses, {}, 3, options.partitions)
         self.epochs = Epochs(first)
         weather = Weather(
             options.delay_s,
@@ -390,8 +390,8 @@ def run_seed(seed: int, options: Options | None = None, *, tells: bool = False, 
         structlog.configure(processors=[world.logged], cache_logger_on_first_use=False)
         stack.enter_context(patch("kvstore.node.joining.knock", world.network.knock))
         stack.enter_context(patch("kvstore.node.joining._peers_told_at", _nobody_speaks_http))
-        stack.enter_context(patch("kvstore.cluster.moving.stream.PAGE_ROWS", 2))  # so that few keys are many steps
-        stack.enter_context(patch("kvstore.cluster.moving.holdings.SHED_ROWS", 2))
+        stack.enter_context(patch("kvstore.cluster.moving.pace.STEP_ROWS", 2))  # so that few keys are many steps
+        stack.enter_context(patch("kvstore.cluster.moving.stream.LISTED_PER_STEP", 1))
         if options.hasty_floors:
             stack.enter_context(patch("kvstore.cluster.repair.floors.raising.PASS_S", 1.0))
             stack.enter_context(patch("kvstore.cluster.repair.floors.raising.ASK_OTHERS_EVERY", 3))
