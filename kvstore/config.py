@@ -17,6 +17,7 @@ from kvstore.cluster.repair.floors.criterion import shortest_purge_after_s
 from kvstore.settings import SETTINGS, NodeConfig, Setting
 from kvstore.settings.files import read_toml
 from kvstore.settings.values import bare
+from kvstore.storage.sqlite.folder import DATABASE_NAME
 
 __all__ = ["Address", "ConfigError", "MemberAddress", "NodeConfig", "load_config"]
 
@@ -149,7 +150,7 @@ def _plain(name: str) -> str:
     return bare(_PREFIX.sub("", name)).lower().replace("-", "_")
 
 
-def _membership(values: Mapping[str, Any]) -> list[str]:
+def _membership(values: dict[str, Any]) -> list[str]:
     name, peer, members, zone = (values.get(key) for key in ("name", "peer", "members", "zone"))
     if name is None or members is None:
         return []
@@ -162,7 +163,12 @@ def _membership(values: Mapping[str, Any]) -> list[str]:
         ]
     faults = []
     if peer is not None and own.peer != peer and not (peer.is_wildcard and peer.port == own.port):
-        faults.append(f"--peer is {peer}, but --members gives {name} as {own.peer}: both must be the same")
+        if "data" in values and os.path.exists(values["data"] / DATABASE_NAME) and not peer.is_wildcard:
+            # It may have moved since the list was written; its folder decides.
+            moved = MemberAddress(name, peer.host, peer.port, own.zone)
+            values["members"] = tuple(moved if member is own else member for member in members)
+        else:
+            faults.append(f"--peer is {peer}, but --members gives {name} as {own.peer}: both must be the same")
     if zone and own.zone not in {"", zone}:
         faults.append(f"--zone is {zone!r}, but --members gives {name} {own.zone!r}: write the same in both")
     return faults

@@ -26,7 +26,7 @@ from kvstore.cluster.link.handshake import (
 from kvstore.cluster.membership.topology import Topology, decode_topology
 from kvstore.cluster.tasks import settle
 
-KNOCK_S = 2.0
+KNOCK_S = 1.5
 
 
 async def knock(

@@ -183,6 +183,20 @@ class Problem(KvstoreError):
         return error if isinstance(error, Problem) else Problem(error.code, error.detail, **error.fields)
 
 
+def amid_changes(problem: Problem, view: ClusterView) -> Problem:
+    """The same, but where the number of replicas that it speaks of would mislead."""
+    topology = view.topology
+    is_member = topology.epoch and view.node_name in topology.by_name
+    if problem.code in ("quorum-too-small", "quorum-too-large") and not is_member:
+        return Problem("quorum-unavailable", "This node is no member of a cluster, and nothing was done. Ask another.")
+    if problem.code == "quorum-unavailable" and topology.moving and not topology.is_ending:
+        problem.detail += (
+            " Partitions are moving, and need their old and their new replicas: see `kvstore cluster progress`, "
+            "and `abort` if those that it waits for stay away."
+        )
+    return problem
+
+
 def outcome_untouched(method: str) -> Outcome:
     """The outcome of a request that was refused before anything was begun."""
     return "none" if method in ("GET", "HEAD", "OPTIONS") else "not-applied"

@@ -27,6 +27,7 @@ from kvstore.http.answers import (
     Problem,
     ReadyAnswer,
     StraightHead,
+    amid_changes,
     http_date,
     receipt_of_refusal,
     render,
@@ -272,6 +273,7 @@ class Dispatcher:
 
     def render(self, problem: Problem, method: str, path: str, request_id: str, level: str = "") -> Answer:
         """The problem as an answer."""
+        problem = amid_changes(problem, self._view)
         if not problem.told and path.startswith(RECEIPTED):
             problem.told = receipt_of_refusal(self._view, level)
         return render(problem, method, request_id)

@@ -73,6 +73,8 @@ def test_from_one_node_to_five_and_back_to_three_while_it_is_written_to(tmp_path
         cluster.add()
         cluster.add()
         assert Cli([cluster.url("n2")])("cluster", "plan").code == 5
+        with closing(Client(cluster.http_address("n2"))) as waiting:
+            assert waiting.get("kept/0", r=2).status == 503, "it does not know N, and clients are to go on"
         plan = do(cli, "join n2", "join n3")
         assert (plan["n_before"], plan["n_after"], plan["keys"]) == (1, 3, 2 * len(VALUES))
         assert "(one copy more)  n3  64" in cli("cluster", "plan", "-o", "table").out.decode()
