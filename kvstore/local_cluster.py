@@ -62,6 +62,8 @@ class Layout:
     replicas: int = 3
     zones: tuple[str, ...] = ()
     """Dealt out to the nodes in turn; none when empty."""
+    guests: int = 0
+    """So many of the nodes, the last ones, are no members until they are admitted."""
 
     def names(self) -> list[str]:
         """n1, n2, and so on."""
@@ -86,14 +88,16 @@ class Layout:
         members = [
             f"{name}={peer}{zone and f'@{zone}'}" for name, peer, zone in zip(self.names(), peers, zones, strict=True)
         ]
-        plans = []
+        plans, founders = [], self.nodes - self.guests
         for index, name in enumerate(self.names()):
+            is_guest = index >= founders
             options = {
                 "--name": name,
                 "--data": str(folder / name),
                 "--http": f"{HOST}:{self.http_port(index)}",
                 "--peer": peers[index],
-                "--members": ",".join(members),
+                "--members": "" if is_guest else ",".join(members[:founders]),
+                "--join": peers[0] if is_guest else "",
                 "--replicas": str(self.replicas),
                 "--zone": zones[index],
                 "--drain-timeout-s": str(DRAIN_TIMEOUT_S),
@@ -151,7 +155,7 @@ class LocalCluster:
 
     def others(self, *names: str) -> list[str]:
         """All nodes but these."""
-        return [name for name in self.processes if name not in names]
+        return [name for name in self.names if name not in names]
 
     async def start(self, *names: str) -> None:
         """Starts these, or all, on what they have left; not those that run. Does not wait for them.

@@ -19,7 +19,7 @@ WORKLOADS = ("register", "set", "counter", "lock", "vote", "convergence", "mixed
 RATE_MAX, CONCURRENCY_MAX, SEED_MAX = 5_000, 50, 2**32
 FAULTS = (
     "kill, pause, restart, wipe, partition (isolate, halves, bridge, one-way), slow, lossy, duplicate, reorder, "
-    "clock (clock-jump, clock-drift), disk (disk-full, disk-fails), all, none"
+    "clock (clock-jump, clock-drift), disk (disk-full, disk-fails), members (join, leave, replace), all, none"
 )
 A_FILE = click.Path(dir_okay=False, path_type=Path)
 
@@ -82,7 +82,7 @@ def verify_command(
 
     Judges a history (--history), or makes one: with --endpoints it loads nodes that run already, for a time and at a
     rate, and touches nothing but keys, locks and votes of its own; with --local it starts a cluster, kills, pauses and
-    parts its nodes while it loads them, and sees that it heals.
+    parts its nodes and changes its members while it loads them, and sees that it heals.
 
     The first line on stdout is the verdict: valid, violated or undecided. A violation is explained by the fewest
     operations that show it, in words and as a timeline. Exit codes: 0 valid, 9 violated, 1 undecided, or the file is no

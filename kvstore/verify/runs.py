@@ -26,7 +26,7 @@ from kvstore.local_cluster import ClusterFailed
 from kvstore.verify.faults.cluster import FaultyCluster, SmallDisk
 from kvstore.verify.faults.fault import Fault
 from kvstore.verify.faults.nodes import DiskFull
-from kvstore.verify.faults.schedule import Schedule
+from kvstore.verify.faults.schedule import KINDS, Schedule
 from kvstore.verify.history import History, Outcome, Recorder
 from kvstore.verify.workloads.keys import Convergence, Counters, Mixed, Registers, Sets
 from kvstore.verify.workloads.locks import Locks, Votes
@@ -82,9 +82,9 @@ class Plan:
 class Load:
     """The workers, and what they have written down. An async context manager."""
 
-    def __init__(self, plan: Plan, nodes: Mapping[str, str]) -> None:
-        """nodes: name -> address, http://HOST:PORT."""
-        self.plan, self._addresses = plan, nodes
+    def __init__(self, plan: Plan, nodes: Mapping[str, str], guests: Sequence[str] = ()) -> None:
+        """nodes: name -> address, http://HOST:PORT. guests: the addresses of nodes that are members now and then."""
+        self.plan, self._addresses, self._guests = plan, nodes, guests
         self._open = AsyncExitStack()
         self.journal = Journal(Recorder(time.monotonic, self._open.enter_context(plan.history.open("wb"))))
         self._nodes = Nodes(list(nodes.values()), is_patient=False)
@@ -188,11 +188,11 @@ class Load:
         return Worker(
             self.journal,
             workload,
-            [self._addresses[name] for name in (names[:1] if keeps else names)],
+            [self._addresses[names[0]]] if keeps else [*self._guests, *(self._addresses[name] for name in names)],
             names[0] if keeps else None,
             random.Random(f"{self.plan.seed}/{workload}/{number}"),
             TIMEOUT_S,
-            WIPED_COPIES if "wipe" in self.plan.faults else 1,
+            WIPED_COPIES if any(KINDS[kind].loses_a_disk for kind in self.plan.faults) else 1,
         )
 
 
@@ -262,11 +262,12 @@ async def run_local(plan: Plan, watcher: Watcher) -> Result:
         schedule = Schedule(cluster, faults, plan.time_s, plan.seed)
         for fault in schedule.faults:
             watcher.say(f"plan: {fault.for_s:.1f} s of {fault.name}: {fault.says}")
-        async with Load(plan, cluster.urls) as load:
+        guests = [cluster.urls[name] for name in cluster.guests if schedule.changes_members]
+        async with Load(plan, {name: cluster.urls[name] for name in cluster.names}, guests) as load:
             owed = await load.run(WARM_S + plan.time_s, watcher, schedule)
             await cluster.heal()
             try:
-                await cluster.wait_ready()
+                await cluster.wait_ready(cluster.members)
                 owed += await _live(cluster, plan.prefix)
             except ClusterFailed as failed:
                 owed.append(f"after everything was healed: {failed}")
@@ -292,9 +293,9 @@ async def _small_disk(folder: Path) -> tuple[SmallDisk | None, str]:
 async def _live(cluster: FaultyCluster, prefix: str) -> list[str]:
     """Every new request through every node succeeds; those that do not, in words."""
     owed: list[str] = []
-    for name, url in cluster.urls.items():
+    for name in cluster.members:
         key = f"{prefix}alive-{name}"
-        async with connect_async([url], timeout=LIVE_WITHIN_S) as client:
+        async with connect_async([cluster.urls[name]], timeout=LIVE_WITHIN_S) as client:
             try:
                 await client.put(key, name, consistency="strong")
                 found = await client.get(key, consistency="strong")

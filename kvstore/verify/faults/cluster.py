@@ -16,11 +16,14 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+import orjson
+
 from kvstore.addresses import Address
 from kvstore.client.over_http.nodes import Nodes, Request
 from kvstore.errors import KvstoreError
 from kvstore.local_cluster import HOST, PROXIED_PORT_OFFSET, ClusterFailed, LocalCluster, free_layout, plain_environment
 from kvstore.node_process import NodePlan, dying_with
+from kvstore.paths import CLUSTER
 from kvstore.verify.faults.links import Links, Post
 
 DISK_BYTES = 48 << 20
@@ -102,6 +105,10 @@ class SmallDisk:
 
 STOP_WITHIN_S = 15.0
 LOOK_TIMEOUT_S = 1.0
+OPERATE_TIMEOUT_S = 20.0
+"""Longer than a node takes for any step of a change of members."""
+GUESTS = 2
+"""One to be replaced, and one to replace it."""
 TEST_CLOCK = "KVSTORE_TEST_CLOCK"
 
 
@@ -110,7 +117,14 @@ class FaultyCluster(LocalCluster):
 
     def __init__(self, folder: Path, nodes: int, *, dice: random.Random, small_disk: SmallDisk | None = None) -> None:
         """dice: for what happens on the links. small_disk: of the last node. Raises ClusterFailed."""
-        layout, self._claim = free_layout(nodes)
+        layout, self._claim = free_layout(nodes + GUESTS)
+        layout = replace(layout, guests=GUESTS)
+        self.guests = layout.names()[nodes:]
+        """Nodes that come and go (members.py); they are started when they are needed."""
+        self.joined: set[str] = set()
+        """The guests that are members."""
+        self.epoch = 0
+        """The highest that a change of members has seen."""
         self._folder, self.small_disk = folder, small_disk
         posts = {
             name: Post(
@@ -121,6 +135,16 @@ class FaultyCluster(LocalCluster):
         self.links = Links(posts, dice)
         super().__init__(self._exposed(plan, posts) for plan in layout.plans(folder, plain_environment()))
         self._http = Nodes(list(self.urls.values()), is_patient=False)
+
+    @property
+    def names(self) -> list[str]:
+        """Those that are members all the time."""
+        return [name for name in self.processes if name not in self.guests]
+
+    @property
+    def members(self) -> list[str]:
+        """As the last change has left them."""
+        return [*self.names, *sorted(self.joined)]
 
     def _exposed(self, plan: NodePlan, posts: Mapping[str, Post]) -> NodePlan:
         """The node behind its proxy, with the clock and the disk that we give it."""
@@ -140,7 +164,7 @@ class FaultyCluster(LocalCluster):
             await self.wait_ready()
             yield
         finally:
-            for name in self.names:
+            for name in self.processes:
                 await self.kill(name)
             await self.links.close()
             await self._http.close()
@@ -189,6 +213,15 @@ class FaultyCluster(LocalCluster):
             self.processes[name].send(signal.SIGCONT)
         await self.start()
 
+    async def operate(self, name: str, path: str, body: Mapping[str, str] | None = None) -> Any:
+        """What that node answers below /v1/cluster: to a GET, or to a POST of the body. Raises KvstoreError."""
+        path, url = CLUSTER + path, self.urls[name]
+        if body is None:
+            return await self._http.look(path, only=url, timeout_s=2 * LOOK_TIMEOUT_S)
+        headers = {"Content-Type": "application/json"}
+        request = Request("POST", path, headers=headers, body=orjson.dumps(body), only=url, is_timed=False)
+        return (await self._http.ask(request, OPERATE_TIMEOUT_S)).json()
+
     # -- what is seen of nodes -------------------------------------------------------------------------------------
 
     async def metric(self, name: str, series: str) -> float | None:
@@ -204,7 +237,7 @@ class FaultyCluster(LocalCluster):
     async def member(self, observer: str, name: str) -> dict[str, Any]:
         """What a node says of one, itself or another: state, incarnation, ...; nothing when it does not answer."""
         try:
-            page = await self._http.look("/v1/cluster", only=self.urls[observer], timeout_s=LOOK_TIMEOUT_S)
+            page = await self._http.look(CLUSTER, only=self.urls[observer], timeout_s=LOOK_TIMEOUT_S)
         except KvstoreError:
             return {}
         return next((member for member in page["members"] if member["name"] == name), {})

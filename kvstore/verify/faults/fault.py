@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import random
 from abc import ABC, abstractmethod
 from collections.abc import Iterable
@@ -20,6 +21,10 @@ class Fault(ABC):
     """As --faults has it."""
     minimum_s = 0.5
     """Acting for less it would not be felt."""
+    longest_s = math.inf
+    """Acting for longer it would do nothing more."""
+    loses_a_disk = False
+    """Two of that kind at once are more than three replicas can do without."""
     _victim: str
     """Where there is only one."""
 
@@ -35,7 +40,8 @@ class Fault(ABC):
 
     def __init__(self, cluster: FaultyCluster, dice: random.Random, for_s: float) -> None:
         """for_s: how long it acts, if that is long enough to be felt."""
-        self._cluster, self._dice, self.for_s = cluster, dice, round(max(self.minimum_s, for_s), 1)
+        self._cluster, self._dice = cluster, dice
+        self.for_s = round(min(max(self.minimum_s, for_s), self.longest_s), 1)
         self.victims: tuple[str, ...] = ()
         """Nodes whose clients must notice."""
         self.says = self.draw()

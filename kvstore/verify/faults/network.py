@@ -14,18 +14,19 @@ class _Cut(Fault):
     minimum_s = 1.5
 
     def _part(self, ones: Sequence[str], others: Sequence[str]) -> str:
-        """From whom whom; to be cut in both directions."""
+        """From whom whom; to be cut in both directions. Guests are among the others."""
         self._pairs = between(ones, others)
+        self._cut = between(ones, [*others, *self._cluster.guests])
         return f"cut {'+'.join(ones)} from {'+'.join(others)}"
 
     async def begin(self) -> None:
-        self._cluster.links.cut_pairs(self._pairs)
+        self._cluster.links.cut_pairs(self._cut)
 
     async def look(self) -> str | None:
         return await self._away(self._pairs)
 
     async def end(self) -> None:
-        self._cluster.links.mend(self._pairs)
+        self._cluster.links.mend(self._cut)
 
 
 class Isolate(_Cut):
@@ -79,7 +80,7 @@ class OneWay(Fault):
         self._hold(False)
 
     def _hold(self, is_held: bool) -> None:
-        sent = [(self._victim, other) for other in self._cluster.others(self._victim)]
+        sent = [pair for pair in self._cluster.links.pairs() if pair[0] == self._victim]
         self._cluster.links.change(sent, is_held=is_held)
 
 

@@ -81,6 +81,7 @@ class LostFolder(Fault):
     """A node is killed and its folder wiped: it comes back as one that has forgotten all it promised."""
 
     name = "wipe"
+    loses_a_disk = True
 
     def draw(self) -> str:
         if self._cluster.is_on_small_disk(self._one()):  # a mount can't be removed, and others do as well

@@ -1,19 +1,21 @@
 """Which fault acts when: drawn from a seed before anything begins, and told.
 
-Two lanes run side by side. In the one, nodes are hurt, one fault at a time and each healed before the next, for
-three nodes can do without one. In the other, links and clocks are made worse. Each fault comes once before any comes
-again, as far as there is time.
+Three lanes run side by side. In the first, nodes are hurt, one fault at a time and each healed before the next, for
+three nodes can do without one. In the second, links and clocks are made worse. In the third, members change. Each fault
+comes once before any comes again, as far as there is time; with changes of members, which hold other faults up and are
+held up by them, the run lasts until each has come.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import random
 import time
 from collections.abc import Callable, Collection, Sequence
 
 from kvstore.local_cluster import ClusterFailed, NodeEnded
-from kvstore.verify.faults import network, nodes
+from kvstore.verify.faults import members, network, nodes
 from kvstore.verify.faults.cluster import FaultyCluster
 from kvstore.verify.faults.fault import Fault, NotNow
 from kvstore.verify.history import Outcome
@@ -26,11 +28,13 @@ HURTS: tuple[type[Fault], ...] = (
 WORSENS: tuple[type[Fault], ...] = (
     network.Slow, network.Lossy, network.Duplicate, network.Reorder, nodes.ClockJump, nodes.ClockDrift,
 )  # fmt: skip
-KINDS = {kind.name: kind for kind in (*HURTS, *WORSENS)}
+CHANGES: tuple[type[Fault], ...] = (members.Join, members.Leave, members.Replace)
+KINDS = {kind.name: kind for kind in (*HURTS, *WORSENS, *CHANGES)}
 GROUPS = {
     "partition": ("isolate", "halves", "bridge", "one-way"),
     "clock": ("clock-jump", "clock-drift"),
     "disk": ("disk-full", "disk-fails"),
+    "members": ("join", "leave", "replace"),
     "all": tuple(KINDS),
     "none": (),
 }
@@ -52,9 +56,11 @@ class Schedule:
 
     def __init__(self, cluster: FaultyCluster, kinds: Collection[str], time_s: float, seed: int) -> None:
         self._cluster, self._kinds, self.time_s = cluster, kinds, time_s
-        self._lanes = [self._draw(lane, seed) for lane in (HURTS, WORSENS)]
+        self._lanes = [self._draw(lane, seed) for lane in (HURTS, WORSENS, CHANGES)]
         self.faults = [fault for lane in self._lanes for fault in lane]
         self.acting_now: list[Fault] = []
+        self.changes_members = any(type(fault) in CHANGES for fault in self.faults)
+        self._losing_a_disk = asyncio.Lock()
         self._failed: list[str] = []
 
     async def run(self, say: Callable[[str], None]) -> list[str]:
@@ -106,14 +112,15 @@ class Schedule:
             has_had = any(other.name == fault.name and other.has_begun for other in lane)
             if has_had and time.monotonic() + fault.for_s > end_s + GAP_S:
                 continue
-            if time.monotonic() > end_s:
+            if time.monotonic() > end_s and not self.changes_members:
                 fault.why_not = "there was no time left"
                 continue
             try:
-                await self._run_one(fault)
-                say(f"{fault.says}: {fault.seen or fault.why_not or 'nothing was seen of it'}")
-                if type(fault) in HURTS and fault.why_not is None:
-                    await self._wait_well(fault)
+                async with self._losing_a_disk if fault.loses_a_disk else contextlib.nullcontext():
+                    await self._run_one(fault)
+                    say(f"{fault.says}: {fault.seen or fault.why_not or 'nothing was seen of it'}")
+                    if type(fault) in HURTS and fault.why_not is None:
+                        await self._wait_well(fault)
             except ClusterFailed as failed:
                 self._failed.append(str(failed))
                 return
