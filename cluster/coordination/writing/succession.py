@@ -26,6 +26,8 @@ from kvstore.storage.keyspace import partition_of
 
 HOLD_S = 0.4
 """The longest that a write is held back: many rounds, and well within the second that a request may take."""
+MEET_S = 0.2
+"""Of that, for a predecessor that can't be asked."""
 PASS_ON_S = 1.0
 """For how long writes are passed on: until all nodes know who the primary is."""
 LOOK_S = 0.002
@@ -49,20 +51,28 @@ class Succession:
         """The partitions of each reason to hold writes back."""
         self._held: dict[bytes, Write] = {}
         self._pass_on_until_s = float("-inf")
-        self._has_retired = False
+        self._is_retiring = self._has_retired = False
 
     def succeed(self, partitions: Container[int], predecessors: Collection[int]) -> None:
         """This node may be the primary of these from now on, where those nodes were."""
-        asked = [slot for slot in predecessors if slot != self._own_slot and self._context.roster.can_move(slot)]
+        asked = [slot for slot in predecessors if slot != self._own_slot]
 
         async def take_over() -> None:
-            request, transport = HandOver(self._own_slot), self._context.transport
-            await asyncio.gather(*(ask(transport, slot, request, HOLD_S) for slot in asked))
+            await asyncio.gather(*map(self._relieve, asked))
             self._let_go(partitions)
 
         if asked:
             self._hold(partitions)
             self._tasks.spawn(take_over(), "take over as primary")
+
+    async def _relieve(self, slot: int) -> None:
+        """A node that returns is fit by the word of some, and may not have met the one that stood in for it yet. One
+        of the older protocol can't be asked, and has a moment to end what it has begun."""
+        roster, end_s = self._context.roster, self._now_s() + HOLD_S
+        await until(lambda: slot in roster.protocols, HOLD_S, LOOK_S)
+        await until(partial(roster.can_move, slot), min(MEET_S, end_s - self._now_s()), LOOK_S)
+        if roster.can_move(slot):
+            await ask(self._context.transport, slot, HandOver(self._own_slot), end_s - self._now_s())
 
     def entered(self, before: Topology) -> None:
         """Partitions have other replicas than under that topology."""
@@ -86,6 +96,7 @@ class Succession:
     async def retire(self, announce: Callable[[], None]) -> None:
         """This node stops: it ends what it has begun, has the others told, and passes on all else."""
         everything = range(self._topology().partitions)
+        self._is_retiring = True
         self._hold(everything)
         await until(lambda: not self._under_way(), HOLD_S, LOOK_S)
         self._has_retired = True
@@ -129,6 +140,8 @@ class Succession:
             self._primary.release(key)
             self._offer(onward, (0,), self._retired)
             return False
+        if self._is_retiring and isinstance(change, Compute):  # it can't travel, and later it would meet the successor
+            return True
         partition = partition_of(key, self._topology().partitions)
         if batch.deadline_s > now_s + 2 * HOLD_S and any(partition in hold for hold in self._holds):
             self._held[key] = write
