@@ -60,8 +60,9 @@ loadtest: $(VENV)/.develops
 convergence: $(VENV)/.develops
 	$(BIN)/python -m tests.cluster.convergence
 
-# About an hour: random schedules of the protocol's pure parts, simulated seeds, the proof that the simulator can fail,
-# and every workload under every fault on real processes; one table at the end. MINUTES bounds all of it. A short one:
+# About an hour: random schedules of the protocol's pure parts, and crashes at each step of a change of members. Then,
+# within MINUTES and with one table at the end: simulated seeds, the proof that the simulator can fail, and every
+# workload under every fault on real processes. A short one:
 # make campaign SEEDS=40 FAULTS=kill SECONDS=5
 SEEDS ?= 10000
 JOBS ?= 2

@@ -115,11 +115,8 @@ def features(seed: int) -> list[str]:
 
 
 def run(seeds: range, jobs: int) -> Iterator[Ended]:
-    """The seeds, in as many processes."""
-    if jobs == 1:
-        yield from map(one, seeds)
-        return
-    with get_context("spawn").Pool(jobs, maxtasksperchild=200) as pool:
+    """The seeds, in as many processes, which are replaced now and then: some runs leave megabytes behind."""
+    with get_context("spawn").Pool(jobs, maxtasksperchild=25) as pool:
         yield from pool.imap_unordered(one, seeds, chunksize=4)
 
 

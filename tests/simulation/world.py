@@ -299,6 +299,8 @@ class World:
             node = process.node
             if node.fitness.bars:
                 return f"{machine.name}: {node.fitness.reasons}"
+            if not all(map(node.roster.is_writable, process.topology.by_slot)):
+                return f"{machine.name} has not heard that all members are fit"
             if len(node.merge_back) or len(node.hints):
                 return f"{machine.name} keeps {len(node.merge_back)} aside and {len(node.hints)} hints"
             if len(node.context.sweeper):
