@@ -92,8 +92,10 @@ CLOCK_CEILING = "clock_ceiling_ms"
 """The fact under which the ballot clock's ceiling is on disk."""
 OUT_OF_TOUCH_S = 2.5 * HEARTBEAT_INTERVAL_S
 """A node that was paused or cut off for so long may be taken for dead: others suspect it after three intervals."""
-LEAVE_S, DRAIN_STEP_S = 0.1, 0.01
-"""Until the others have heard that a node stops, and what they had sent it before has come: a fraction of that."""
+HEARD_S = 1.0
+"""How long a node that stops waits for the others to say that they have heard of it."""
+LEAVE_S, DRAIN_STEP_S = 0.03, 0.01
+"""For what is on the connections that they have opened, which keep no order with its own."""
 QUICK_BEATS, QUICK_INTERVAL_S = 100, 0.02
 """A node that has just started asks what others remember of it before it takes part, and asks quickly for a while."""
 _OF_ONE_KEY = frozenset(get_args(ReplicaRequest))
@@ -158,6 +160,8 @@ class ClusterNode:
         self.prepared = PreparedBallots(self.replica.peek, self._expired_up_to)
         self._company = Company(slot, clock.monotonic_s, self.replica.weak_accepts)
         self.fitness.on_fit = self._on_fit
+        self._beaten_by_s: dict[int, float] = {}
+        self._bars_heard: dict[int, int] = {}
         self._in_touch_s = inf
         """When this node ran last and saw a majority; nothing is late before the first beat."""
         self.primary = Primary(
@@ -382,6 +386,7 @@ class ClusterNode:
 
     def _beat_heard(self, beat: Heartbeat, respond: Respond, token: int) -> None:
         self.roster.told(beat.slot, beat.fitness | self.wall_watch.seen(beat.slot))
+        self._beaten_by_s[beat.slot], self._bars_heard[beat.slot] = self._clock.monotonic_s(), beat.fitness
         self.roster.protocols[beat.slot] = beat.protocol
         told = self.recollection.beaten_by(beat)
         sequence, highest = self._engine.commit_sequence, self.ballots.highest
@@ -425,7 +430,13 @@ class ClusterNode:
     def _beat_all(self) -> None:
         """One beat to each other member."""
         beaten = partial(self._beaten, self._clock.monotonic_s(), self.recollection.boot)
-        beat = Heartbeat(
+        beat = self._heartbeat()
+        for member in self._topology().members:
+            if member.slot != self.slot:
+                self._transport.send(member.slot, beat, beaten)
+
+    def _heartbeat(self) -> Heartbeat:
+        return Heartbeat(
             self._clock.wall_ms(),
             self._engine.commit_sequence,
             self._bars_told,
@@ -434,15 +445,15 @@ class ClusterNode:
             self.recollection.boot,
             MOVING_PROTOCOL,
         )
-        for member in self._topology().members:
-            if member.slot != self.slot:
-                self._transport.send(member.slot, beat, beaten)
 
     def _beaten(self, sent_s: float, boot: int, slot: int, answer: Answer) -> None:
         if isinstance(answer, Alive):
             self.roster.protocols[slot] = answer.protocol
             self.wall_watch.heard(slot, answer.wall_ms, sent_s)
-            self.roster.told(slot, answer.fitness | self.wall_watch.seen(slot))
+            # A beat that came meanwhile, on the other connection, may be newer: "fit again", or "stopping".
+            if self._beaten_by_s.get(slot, -inf) <= sent_s:
+                self._bars_heard[slot] = answer.fitness
+            self.roster.told(slot, self._bars_heard[slot] | self.wall_watch.seen(slot))
             self.recollection.answered(slot, answer, sent_s, boot)
 
     def _forget_if_replaced(self) -> None:
@@ -482,11 +493,22 @@ class ClusterNode:
             self.forwards.is_closed = True
             self._beat_all()
 
+        def is_through() -> bool:
+            return not (self.context.sweeper or self.locks.keeper.unanswered)
+
+        self.locks.keeper.retire()
         await self._succession.retire(announce)
-        if any(slot != self.slot and self._transport.is_alive(slot) for slot in self._topology().by_slot):
-            await asyncio.sleep(min(LEAVE_S, timeout_s))
-        await until(lambda: not self.context.sweeper, deadline_s - self._clock.monotonic_s(), DRAIN_STEP_S)
+        await self._be_heard(deadline_s)
+        await until(is_through, deadline_s - self._clock.monotonic_s(), DRAIN_STEP_S)
+        await self._be_heard(deadline_s)  # the last replies must not be lost with their connections
         self._commits.set_fact(CLOCK_CEILING, str(self.ballots.seal()).encode())
+
+    async def _be_heard(self, deadline_s: float) -> None:
+        """Until the others have read what this node has said so far, and what they had sent before that is here."""
+        others = [slot for slot in self._topology().by_slot if slot != self.slot and self._transport.is_alive(slot)]
+        if others and (within_s := min(HEARD_S, deadline_s - self._clock.monotonic_s())) > 0:
+            await asyncio.gather(*(ask(self._transport, slot, self._heartbeat(), within_s) for slot in others))
+            await asyncio.sleep(LEAVE_S)
 
     def is_majority_visible(self) -> bool:
         """Whether any replica set has a majority that seems alive from here."""

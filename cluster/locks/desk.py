@@ -31,6 +31,7 @@ from kvstore.cluster.locks.outcomes import (
     ReleaseOutcome,
     RenewOutcome,
 )
+from kvstore.cluster.membership.fitness import Bar
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.protocol.lock_messages import (
     Ended,
@@ -303,7 +304,10 @@ class LockDesk:
         return Lost(sent=True)
 
     def _is_there(self, slot: int) -> bool:
-        return self._context.roster.is_writable(slot, needs_room=False)
+        """One that stops still answers what it was asked."""
+        roster = self._context.roster
+        is_finishing = roster.bars.get(slot) == Bar.LEAVING and roster.is_readable(slot)
+        return is_finishing or roster.is_writable(slot, needs_room=False)
 
     def _give_back(self, key: bytes, token: bytes) -> None:
         """Nobody was told of this grant, if there is one."""

@@ -19,6 +19,7 @@ all in it, in case another node took itself for the keeper and the lock was rele
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections import deque
 from collections.abc import Callable, Coroutine
 from functools import partial
@@ -32,7 +33,7 @@ from kvstore.cluster.link.transport import ask
 from kvstore.cluster.locks.lease_watch import LeaseWatch
 from kvstore.cluster.locks.line import Line
 from kvstore.cluster.locks.lock import Lock
-from kvstore.cluster.locks.lock_state import Grant, Identity, Wish, decode
+from kvstore.cluster.locks.lock_state import Grant, Identity, LockState, Wish, decode, encode
 from kvstore.cluster.locks.outcomes import LockBusy, LockGranted, LockLost, LockQueued, LockReleased
 from kvstore.cluster.locks.register import RegisterError
 from kvstore.cluster.locks.replicated_register import ReplicatedRegisters, why_not_changed
@@ -92,6 +93,12 @@ class Keeper:
         self._ends: list[tuple[float, bytes]] = []
         """When the leases of which locks may be over: a heap with each lock once."""
         self._watched: set[bytes] = set()
+        self.unanswered = 0
+        """Steps that desks wait for."""
+
+    def retire(self) -> None:
+        """This node stops: what it is still asked for is proposed by its successors."""
+        self._registers.has_retired = True
 
     # -- what desks ask ----------------------------------------------------------------------------------------
 
@@ -103,8 +110,11 @@ class Keeper:
                 outcome = await step
             except RegisterError as error:
                 outcome = why_not_changed(error)
+            finally:
+                self.unanswered -= 1
             respond(token, LockEnded(outcome))
 
+        self.unanswered += isinstance(request, LockAcquire | LockStep)
         match request:
             case LockAcquire(waiting=waiting, waits=waits):
                 left_s = max(0.001, (request.budget_ms - age_ms) / 1000)
@@ -131,6 +141,8 @@ class Keeper:
         self._watch.heard_of(key, state)
         self.seen(key)
         kept = self._kept.get(key)
+        if kept is not None and len(state.grants) < state.permits:
+            kept.may_be_free()
         left = [(grant.fence, self._watch.left_s(key, grant)) for grant in state.grants]
         return len(kept.line) if kept is not None else 0, left
 
@@ -199,6 +211,12 @@ class Keeper:
         kept = self._keep(waiting.key)
         kept.submit(partial(kept.give_back, grant))
 
+    def released(self, key: bytes, state: LockState | None) -> None:
+        """Where another node has become its keeper meanwhile, those in that one's line would wait for a free lock."""
+        if state is not None and len(state.grants) < state.permits and not self._registers.is_own(key):
+            for slot in self._topology().replicas_of(key):
+                self._context.transport.send(slot, LockLook([(key, encode(state))]), lambda *_: None)
+
     def silent(self) -> frozenset[int]:
         """The nodes whose waiters are passed over for now."""
         if not self._silent_until_s:
@@ -254,6 +272,7 @@ class KeptLock:
         self._steps: deque[Step] = deque()
         self._is_doubtful = True
         """Whether the register is to be looked at, whatever was last seen of it."""
+        self._seen_s = clock.monotonic_s()
         self._wake = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
 
@@ -264,6 +283,11 @@ class KeptLock:
         stamp = self.line.add(waiting, self._clock.monotonic_s(), self._clock.wall_ms())
         self._begin()
         return stamp
+
+    def may_be_free(self) -> None:
+        """Another node has seen a permit left."""
+        self._is_doubtful = True
+        self._wake.set()
 
     def submit(self, step: Step) -> None:
         """Does this once what was asked before it is done."""
@@ -299,6 +323,7 @@ class KeptLock:
             self._is_doubtful = True
             raise
         self._seen()
+        self._keeper.released(self._lock.key, self._lock.state)
         if heir is not None and grant is not None:
             self._give(heir, grant)
         return LockLost() if given_back is None else LockReleased(given_back.fence)
@@ -379,20 +404,22 @@ class KeptLock:
     async def _rest(self) -> None:
         """Until somebody asks for something, a lease is over, or it is time to look again."""
         ends_s = self._watch.next_end_s(self._lock.key)
-        longest_s = LOOK_AGAIN_S if ends_s is None else min(ends_s, LOOK_AGAIN_S)
+        look_s = self._seen_s + LOOK_AGAIN_S - self._clock.monotonic_s()  # however often it is woken meanwhile
+        if look_s <= 0:
+            self._is_doubtful, self._seen_s = True, self._clock.monotonic_s()
+        longest_s = look_s if ends_s is None else min(ends_s, look_s)
         if self._keeper.silent():
             longest_s = min(longest_s, PAUSE_S)
-        try:
+        with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(max(longest_s, REST_S_MIN)):
                 await self._wake.wait()
-        except TimeoutError:
-            self._is_doubtful = self._is_doubtful or longest_s == LOOK_AGAIN_S
 
     def _give(self, waiting: Waiting, grant: Grant) -> None:
         self.line.remove(waiting.slot, waiting.number)
         self._keeper.offer(waiting, grant)
 
     def _seen(self) -> None:
+        self._seen_s = self._clock.monotonic_s()
         self._keeper.seen(self._lock.key)
         self._wake.set()
 

@@ -56,6 +56,8 @@ class ReplicatedRegisters:
         """read: the coordinator's."""
         self.context, self.primary, self.read = context, primary, read
         self.topology, self._own_slot = topology, own_slot
+        self.has_retired = False
+        """Whether this node stops: its changes travel then, as those of any node that is not the primary."""
 
     def of(self, key: bytes) -> ReplicatedRegister:
         """The register of this key."""
@@ -72,7 +74,7 @@ class ReplicatedRegisters:
 
     def leads(self, slots: Sequence[int]) -> bool:
         """The same of a replica set."""
-        return self.context.roster.primary_of(slots) == self._own_slot
+        return not self.has_retired and self.context.roster.primary_of(slots) == self._own_slot
 
 
 class ReplicatedRegister:
