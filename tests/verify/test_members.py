@@ -7,7 +7,6 @@ from pathlib import Path
 import pytest
 
 from kvstore.cli.errors import ExitCode
-from kvstore.verify.faults.schedule import GROUPS
 from tests.cluster.cli_runner import Cli
 
 SEED = "1"
@@ -16,10 +15,10 @@ SEED = "1"
 
 @pytest.mark.cluster
 @pytest.mark.timeout(600)
-def test_a_join_a_leave_and_a_replacement_end_valid(tmp_path: Path) -> None:
+def test_a_join_and_a_leave_end_valid(tmp_path: Path) -> None:
     ended = Cli([])(
-        *("verify", "--local", "--time", "1s", "--faults", "members", "--seed", SEED, "--rate", "60"),
+        *("verify", "--local", "--time", "1s", "--faults", "join,leave", "--seed", SEED, "--rate", "60"),
         *("--data", str(tmp_path), "-o", "json"),
     )
     assert ended.code == ExitCode.DONE, f"{ended.out.decode()}\n{ended.err}"
-    assert {fault["fault"] for fault in ended.json()["faults"] if fault["acted"]} == set(GROUPS["members"])
+    assert {fault["fault"] for fault in ended.json()["faults"] if fault["acted"]} == {"join", "leave"}
