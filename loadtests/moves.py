@@ -1,0 +1,159 @@
+"""What applications feel of a change of members: `python -m loadtests.moves [--keys N] [--rate N] [--verify]`.
+
+One node is filled, grows to three and five and shrinks to three again, under strong and eventual requests at a fixed
+rate. Their latency counts from the moment at which each was due. Exit code 1 if one failed or a key is missing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import json
+import random
+import sys
+import tempfile
+import time
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import aiohttp
+import click
+
+from kvstore.cluster.workers import work_on_all
+from kvstore.local_cluster import LocalCluster, free_layout, plain_environment
+
+CHANGES = (("join", "n2", "n3"), ("join", "n4", "n5"), ("leave", "n2", "n3"))
+VALUE = "x" * 255
+BATCH = 1_000
+BUSY_KEYS = 2_000
+QUIET_S = 15.0
+
+
+class Load:
+    """Half puts and half gets, half strong and half eventual."""
+
+    def __init__(self, session: aiohttp.ClientSession, urls: list[str]) -> None:
+        self._session, self.urls = session, urls
+        self._took_s: list[float] = []
+        self.errors: list[str] = []
+
+    async def run(self, rate: int) -> None:
+        """For ever."""
+        began_s = time.monotonic()
+        async with asyncio.TaskGroup() as requests:
+            for number in itertools.count():
+                due_s = began_s + number / rate
+                await asyncio.sleep(due_s - time.monotonic())
+                requests.create_task(self._ask(due_s))
+
+    async def _ask(self, due_s: float) -> None:
+        level, body = random.choice(("strong", "eventual")), random.choice((VALUE, None))
+        url = f"{random.choice(self.urls)}/v1/kv/{level}/{random.randrange(BUSY_KEYS)}?consistency={level}"
+        async with self._session.request("PUT" if body else "GET", url, data=body) as answer:
+            said = await answer.text()
+        self._took_s.append(time.monotonic() - due_s)
+        if answer.status not in (200, 404):
+            self.errors.append(said)
+
+    def p99_ms(self) -> float:
+        """Since it was last asked."""
+        took_s, self._took_s = sorted(self._took_s), []
+        return 1000 * took_s[len(took_s) * 99 // 100]
+
+    async def quiet_p99_ms(self) -> float:
+        """Once what went before has settled."""
+        await asyncio.sleep(QUIET_S)
+        self.p99_ms()
+        await asyncio.sleep(QUIET_S)
+        return self.p99_ms()
+
+
+async def kvstore(url: str, *words: str) -> Any:
+    """What that command shows; ends the program where it fails."""
+    command, pipe = (sys.executable, "-m", "kvstore", *words, "--endpoints", url, "-o", "json"), asyncio.subprocess.PIPE
+    process = await asyncio.create_subprocess_exec(*command, stdout=pipe, stderr=pipe)
+    out, err = await process.communicate()
+    if process.returncode:
+        raise click.ClickException(f"kvstore {' '.join(words)}: {err.decode()}")
+    return json.loads(out)
+
+
+async def fill(session: aiohttp.ClientSession, url: str, keys: int) -> None:
+    """Writes so many keys."""
+
+    async def put(first: int) -> None:
+        puts = [{"op": "put", "key": f"kept/{one}", "value": VALUE} for one in range(first, min(first + BATCH, keys))]
+        async with session.post(f"{url}/v1/batch?timeout=1m", json={"operations": puts}) as answer:
+            assert {result["status"] for result in (await answer.json())["results"]} == {200}
+
+    await work_on_all(range(0, keys, BATCH), put, 2)
+
+
+async def judge(url: str, is_over: asyncio.Event) -> None:
+    """Rounds of `kvstore verify`, one after the other."""
+    done = []
+    while not is_over.is_set():
+        done += (await kvstore(url, "verify", "--rate", "60", "--time", "20s"))["done"]
+    print("kvstore verify: valid;", {end: sum(row[end] for row in done) for end in ("ok", "fail", "unknown")})
+
+
+async def measure(cluster: LocalCluster, keys: int, rate: int, verifies: bool) -> bool:
+    """Prints a row for each change; whether all went well."""
+    first, is_over = cluster.urls["n1"], asyncio.Event()
+    await cluster.start()
+    await cluster.wait_ready(["n1"])
+    async with aiohttp.ClientSession() as session, asyncio.TaskGroup() as beside:
+        await fill(session, first, keys)
+        load = Load(session, [first])
+        running = beside.create_task(load.run(rate))
+        if verifies:
+            beside.create_task(judge(first, is_over))
+        print(
+            "| change | keys copied | seconds | p99 ms before : while it moves : after | errors |",
+            "|---" * 5 + "|",
+            sep="\n",
+        )
+        before_ms = await load.quiet_p99_ms()
+        for verb, *names in CHANGES:
+            urls = [cluster.urls[name] for name in names]
+            load.urls = [url for url in load.urls if url not in urls]
+            for name in names:
+                await kvstore(first, "cluster", verb, name)
+            load.p99_ms()
+            began_s, errors = time.monotonic(), len(load.errors)
+            end = await kvstore(first, "cluster", "commit")
+            took_s, moving_ms = time.monotonic() - began_s, load.p99_ms()
+            load.urls += urls if verb == "join" else []
+            after_ms = await load.quiet_p99_ms()
+            latencies, before_ms = f"{before_ms:.0f} : {moving_ms:.0f} : {after_ms:.0f}", after_ms
+            row = (", ".join(end["steps"]), f"{end['keys_copied']:,}", f"{took_s:.0f}", latencies)
+            print("|", " | ".join(row), f"| {len(load.errors) - errors} |", flush=True)
+        running.cancel()
+        is_over.set()
+    for name in ("n1", "n2", "n3"):
+        await cluster.kill(name)
+    found = len((await kvstore(cluster.urls["n5"], "list", "kept/"))["keys"])
+    print(f"{found:,} of {keys:,} keys are on the two nodes that came last", *load.errors[:5], sep="\n")
+    return found == keys and not load.errors
+
+
+@click.command(help=__doc__)
+@click.option("--keys", default=100_000, show_default=True)
+@click.option("--rate", default=400, show_default=True, help="Requests a second.")
+@click.option("--verify", is_flag=True, help="Run `kvstore verify` all the while; it takes a share of the machine.")
+def main(keys: int, rate: int, verify: bool) -> None:
+    async def run(cluster: LocalCluster) -> bool:
+        try:
+            return await measure(cluster, keys, rate, verify)
+        finally:
+            await cluster.stop()
+
+    layout, claim = free_layout(5)
+    environment = plain_environment()
+    with claim, tempfile.TemporaryDirectory() as folder:
+        sys.exit(not asyncio.run(run(LocalCluster(replace(layout, guests=4).plans(Path(folder), environment)))))
+
+
+if __name__ == "__main__":
+    main()
