@@ -63,16 +63,16 @@ class Contests:
         """Its outcome follows, by its deadline."""
         batch, place = write
         key = batch.changes[place][0]
+        told_by_s = min(batch.deadline_s, self.context.clock.monotonic_s() + HELD_S_MAX)
         contest = self.of.get(key)
         if contest is not None:
-            contest.enter(self._waiting(write, put.turn))
+            contest.enter(self._waiting(write, put.turn, told_by_s))
             return
-        ended = partial(self.ended, key, put, write)
+        ended = partial(self.ended, key, put, write, told_by_s)
         self.propose(batch_of_one(key, put, batch.needed, batch.deadline_s, ended))
 
-    def _waiting(self, write: Write, turn: int, refusal: Conflict | None = None) -> _Waiting:
+    def _waiting(self, write: Write, turn: int, told_by_s: float, refusal: Conflict | None = None) -> _Waiting:
         """One who waits from now on; a turn of 0 is that of somebody new."""
-        told_by_s = min(write[0].deadline_s, self.context.clock.monotonic_s() + HELD_S_MAX)
         return _Waiting(turn or self._new_turn(), self.next_number(), write, told_by_s, refusal)
 
     def next_number(self) -> int:
@@ -85,13 +85,13 @@ class Contests:
         self._turn = max(self._turn + 1, self.context.clock.wall_ms() << 10)
         return self._turn
 
-    def ended(self, key: bytes, put: Put, write: Write, outcome: Outcome) -> None:
+    def ended(self, key: bytes, put: Put, write: Write, told_by_s: float, outcome: Outcome) -> None:
         """Of one who was alone, or whom the others have left behind."""
         if not is_beaten(outcome):
             tell(write, outcome)
         elif key in self.of or put.turn:
             contest = self.of.setdefault(key, Contest(self, key))
-            contest.enter(self._waiting(write, put.turn, outcome))
+            contest.enter(self._waiting(write, put.turn, told_by_s, outcome))
         else:
             tell(write, replace(outcome, turn=self._new_turn()))
 
@@ -176,7 +176,7 @@ class Contest(Watched):
 
     def _ended(self, one: _Waiting, proposed: int, outcome: Outcome) -> None:
         if proposed != self._proposed:  # it took so long that others went on
-            self._contests.ended(self._key, one.put, one.write, outcome)
+            self._contests.ended(self._key, one.put, one.write, one.told_by_s, outcome)
             return
         self._proposed = 0
         if is_beaten(outcome):
