@@ -26,10 +26,11 @@ from kvstore.cluster.coordination.writing.merge_back import MergeBack
 from kvstore.cluster.coordination.writing.primary import Primary
 from kvstore.cluster.coordination.writing.succession import Succession
 from kvstore.cluster.coordination.writing.weak_writing import WeakWriter
+from kvstore.cluster.heartbeats import Heartbeats
 from kvstore.cluster.link.transport import Transport, ask
 from kvstore.cluster.locks.locks import ClusterLocks
 from kvstore.cluster.membership.failure_detector import HEARTBEAT_INTERVAL_S
-from kvstore.cluster.membership.fitness import Bar, Fitness, Roster
+from kvstore.cluster.membership.fitness import Fitness, Roster
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.moving.admin import Admin
 from kvstore.cluster.moving.entering import NEW_FOLDER, facts_of
@@ -38,9 +39,7 @@ from kvstore.cluster.moving.pace import BYTES_PER_S, Pace
 from kvstore.cluster.moving.register import TopologyRegister
 from kvstore.cluster.protocol.lock_messages import LockRequest
 from kvstore.cluster.protocol.messages import (
-    MOVING_PROTOCOL,
     AcceptMany,
-    Alive,
     Answer,
     DigestRead,
     Forward,
@@ -92,12 +91,7 @@ CLOCK_CEILING = "clock_ceiling_ms"
 """The fact under which the ballot clock's ceiling is on disk."""
 OUT_OF_TOUCH_S = 2.5 * HEARTBEAT_INTERVAL_S
 """A node that was paused or cut off for so long may be taken for dead: others suspect it after three intervals."""
-HEARD_S = 1.0
-"""How long a node that stops waits for the others to say that they have heard of it."""
-LEAVE_S, DRAIN_STEP_S = 0.03, 0.01
-"""For what is on the connections that they have opened, which keep no order with its own."""
-QUICK_BEATS, QUICK_INTERVAL_S = 100, 0.02
-"""A node that has just started asks what others remember of it before it takes part, and asks quickly for a while."""
+DRAIN_STEP_S = 0.01
 _OF_ONE_KEY = frozenset(get_args(ReplicaRequest))
 _OF_APPLICATIONS = frozenset({DigestRead, AcceptMany, Forward, *_OF_ONE_KEY})
 _COMPARING = frozenset({CompareRoots, CompareLeaves, CompareEntries, RepairPartition})
@@ -160,8 +154,6 @@ class ClusterNode:
         self.prepared = PreparedBallots(self.replica.peek, self._expired_up_to)
         self._company = Company(slot, clock.monotonic_s, self.replica.weak_accepts)
         self.fitness.on_fit = self._on_fit
-        self._beaten_by_s: dict[int, float] = {}
-        self._bars_heard: dict[int, int] = {}
         self._in_touch_s = inf
         """When this node ran last and saw a majority; nothing is late before the first beat."""
         self.primary = Primary(
@@ -219,9 +211,10 @@ class ClusterNode:
             place=place,
             clock_offset_max_s=clock_offset_max_s,
             scrub_period_s=scrub_period_s,
-            on_changed=self._beat_all,
+            on_changed=lambda: self._heartbeats.beat_all(),  # noqa: PLW0108 - they are made of this
             on_lost=self.register.forget,
         )
+        self._heartbeats: Heartbeats = Heartbeats(parts, self.recollection, self.wall_watch)
         self.floor_member = FloorMember(
             parts,
             {
@@ -256,7 +249,7 @@ class ClusterNode:
         self._tasks.spawn(self.anti_entropy.run(), "compare with peers")
         self._tasks.spawn(self.floors.run(), "raise floors")
         self._tasks.spawn(self.locks.keeper.run(), "watch leases")
-        self._tasks.spawn(self._beat(), "heartbeat")
+        self._tasks.spawn(self._heartbeats.run(self._keep_in_touch), "heartbeat")
         self._tasks.spawn(self.mover.run(), "change the members")
         self.mover.entered()
 
@@ -286,7 +279,7 @@ class ClusterNode:
             self.hints.address_anew()
         self.register.entered()
         self.mover.entered()
-        self._beat_all()
+        self._heartbeats.beat_all()
 
     # -- what applications ask ---------------------------------------------------------------------------------
 
@@ -346,7 +339,7 @@ class ClusterNode:
         elif kind is Scan:
             self._tasks.spawn(self._scan(request, respond, token), "scan")  # type: ignore[arg-type]
         elif kind is Heartbeat:
-            self._beat_heard(request, respond, token)  # type: ignore[arg-type]
+            self._heartbeats.handle(request, respond, token)  # type: ignore[arg-type]
         elif kind is RaisePromise or kind is Inventory:
             self.recollection.witness.handle(request, respond, token)  # type: ignore[arg-type]
         elif kind in _FLOORS:
@@ -384,17 +377,6 @@ class ClusterNode:
             case _:
                 self._tasks.spawn(self.mover.holdings.answer(request, respond, token), "answer a stream")
 
-    def _beat_heard(self, beat: Heartbeat, respond: Respond, token: int) -> None:
-        self.roster.told(beat.slot, beat.fitness | self.wall_watch.seen(beat.slot))
-        self._beaten_by_s[beat.slot], self._bars_heard[beat.slot] = self._clock.monotonic_s(), beat.fitness
-        self.roster.protocols[beat.slot] = beat.protocol
-        told = self.recollection.beaten_by(beat)
-        sequence, highest = self._engine.commit_sequence, self.ballots.highest
-        is_noted = self.recollection.has_noted(beat.slot)
-        recall = self.recollection.recall(beat)
-        wall_ms, bars = self._clock.wall_ms(), self._bars_told
-        respond(token, Alive(wall_ms, sequence, bars, told, highest, is_noted, recall, MOVING_PROTOCOL))
-
     async def _scan(self, scan: Scan, respond: Respond, token: int) -> None:
         reason = self.fitness.why_no_reads() if self.fitness.bars else None
         if reason is None:
@@ -405,56 +387,16 @@ class ClusterNode:
             reason = self.fitness.why_no_reads() if self.fitness.bars else None  # rows may have gone meanwhile
         respond(token, Unfit(reason) if reason is not None else reply)
 
-    @property
-    def _bars_told(self) -> Bar:
-        return self.fitness.bars | Bar.LEAVING if self.forwards.is_closed else self.fitness.bars
-
     def why_refuse(self, slot: int) -> str | None:
         """Why nothing that changes anything is taken from this peer now; None when it is."""
         return self.wall_watch.why_refuse(slot)
 
-    # -- the beat ----------------------------------------------------------------------------------------------
+    # -- being a primary ---------------------------------------------------------------------------------------
 
-    async def _beat(self) -> None:
-        beats = 0
-        while True:
-            self._forget_if_replaced()
-            if self.is_majority_visible():
-                self._in_touch_s = self._clock.monotonic_s()
-            self._beat_all()
-            self.wall_watch.look()
-            beats += 1
-            is_asking = self.fitness.bars & Bar.UNVERIFIED and beats < QUICK_BEATS
-            await asyncio.sleep(QUICK_INTERVAL_S if is_asking else HEARTBEAT_INTERVAL_S)
-
-    def _beat_all(self) -> None:
-        """One beat to each other member."""
-        beaten = partial(self._beaten, self._clock.monotonic_s(), self.recollection.boot)
-        beat = self._heartbeat()
-        for member in self._topology().members:
-            if member.slot != self.slot:
-                self._transport.send(member.slot, beat, beaten)
-
-    def _heartbeat(self) -> Heartbeat:
-        return Heartbeat(
-            self._clock.wall_ms(),
-            self._engine.commit_sequence,
-            self._bars_told,
-            self.slot,
-            self._engine.incarnation,
-            self.recollection.boot,
-            MOVING_PROTOCOL,
-        )
-
-    def _beaten(self, sent_s: float, boot: int, slot: int, answer: Answer) -> None:
-        if isinstance(answer, Alive):
-            self.roster.protocols[slot] = answer.protocol
-            self.wall_watch.heard(slot, answer.wall_ms, sent_s)
-            # A beat that came meanwhile, on the other connection, may be newer: "fit again", or "stopping".
-            if self._beaten_by_s.get(slot, -inf) <= sent_s:
-                self._bars_heard[slot] = answer.fitness
-            self.roster.told(slot, self._bars_heard[slot] | self.wall_watch.seen(slot))
-            self.recollection.answered(slot, answer, sent_s, boot)
+    def _keep_in_touch(self) -> None:
+        self._forget_if_replaced()
+        if self.is_majority_visible():
+            self._in_touch_s = self._clock.monotonic_s()
 
     def _forget_if_replaced(self) -> None:
         """Where others may have taken this node for dead, they proposed in its place."""
@@ -490,25 +432,18 @@ class ClusterNode:
         deadline_s = self._clock.monotonic_s() + timeout_s
 
         def announce() -> None:
-            self.forwards.is_closed = True
-            self._beat_all()
+            self.forwards.is_closed = self._heartbeats.is_leaving = True
+            self._heartbeats.beat_all()
 
         def is_through() -> bool:
             return not (self.context.sweeper or self.locks.keeper.unanswered)
 
         self.locks.keeper.retire()
         await self._succession.retire(announce)
-        await self._be_heard(deadline_s)
+        await self._heartbeats.be_heard(deadline_s)
         await until(is_through, deadline_s - self._clock.monotonic_s(), DRAIN_STEP_S)
-        await self._be_heard(deadline_s)  # the last replies must not be lost with their connections
+        await self._heartbeats.be_heard(deadline_s)  # the last replies must not be lost with their connections
         self._commits.set_fact(CLOCK_CEILING, str(self.ballots.seal()).encode())
-
-    async def _be_heard(self, deadline_s: float) -> None:
-        """Until the others have read what this node has said so far, and what they had sent before that is here."""
-        others = [slot for slot in self._topology().by_slot if slot != self.slot and self._transport.is_alive(slot)]
-        if others and (within_s := min(HEARD_S, deadline_s - self._clock.monotonic_s())) > 0:
-            await asyncio.gather(*(ask(self._transport, slot, self._heartbeat(), within_s) for slot in others))
-            await asyncio.sleep(LEAVE_S)
 
     def is_majority_visible(self) -> bool:
         """Whether any replica set has a majority that seems alive from here."""

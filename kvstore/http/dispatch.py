@@ -19,7 +19,6 @@ from aiohttp import web
 from multidict import CIMultiDictProxy, istr
 
 from kvstore.cluster.locks.locks import ClusterLocks
-from kvstore.cluster.membership.membership import FORMING
 from kvstore.cluster.pressure.admission import FEW, Admission
 from kvstore.errors import KvstoreError
 from kvstore.http.answers import (
@@ -445,10 +444,7 @@ class Visit:
     def failed(self, fault: Exception) -> Answer:
         """The answer where something went wrong, on whichever side."""
         head = self.head
-        if isinstance(fault, KvstoreError) and fault.code in _BY_N and not _is_member(self.service.view):
-            detail = "This node is no member of a cluster just now; nothing was done. Ask another node."
-            problem = Problem("quorum-unavailable", detail)
-        elif isinstance(fault, KvstoreError):
+        if isinstance(fault, KvstoreError):
             problem = Problem.of(fault)
         elif isinstance(fault, web.RequestPayloadError):  # chunks that are none, or a body that ended early
             problem = Problem("bad-request", "The request's body can't be read.", close=True)
@@ -457,14 +453,6 @@ class Visit:
         if self.route is not None and not self.level and head.raw_path.startswith(RECEIPTED):
             self.level = self.route.parameters.level_of(self.query)
         return self._dispatcher.render(problem, head.method, head.raw_path, self.request_id, self.level)
-
-
-_BY_N = frozenset({"quorum-too-small", "quorum-too-large"})
-"""Refusals that only a member can make: others don't know the cluster's N."""
-
-
-def _is_member(view: ClusterView) -> bool:
-    return view.topology.epoch != FORMING and view.node_name in view.topology.by_name
 
 
 def _fault(request: Head, request_id: str) -> Problem:

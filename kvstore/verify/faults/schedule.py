@@ -2,8 +2,8 @@
 
 Three lanes run side by side. In the first, nodes are hurt, one fault at a time and each healed before the next, for
 three nodes can do without one. In the second, links and clocks are made worse. In the third, members change. Each fault
-comes once before any comes again, as far as there is time; with changes of members, which hold other faults up and are
-held up by them, the run lasts until each has come.
+comes once before any comes again, as far as there is time. Each change of members comes in any case; they hold other
+faults up, which then have half as much time again.
 """
 
 from __future__ import annotations
@@ -112,7 +112,8 @@ class Schedule:
             has_had = any(other.name == fault.name and other.has_begun for other in lane)
             if has_had and time.monotonic() + fault.for_s > end_s + GAP_S:
                 continue
-            if time.monotonic() > end_s and not self.changes_members:
+            overtime_s = self.time_s / 2 if self.changes_members else 0
+            if time.monotonic() > end_s + overtime_s and type(fault) not in CHANGES:
                 fault.why_not = "there was no time left"
                 continue
             try:

@@ -1,0 +1,100 @@
+"""Heartbeats: what each member tells every other several times a second, and what is made of it.
+
+A beat and its reply carry a node's fitness (membership/fitness.py), its wall clock (wall_watch.py), and how far its
+folder is (repair/amnesia/recollection.py).
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from functools import partial
+from math import inf
+
+from kvstore.cluster.link.transport import ask
+from kvstore.cluster.membership.failure_detector import HEARTBEAT_INTERVAL_S
+from kvstore.cluster.membership.fitness import Bar
+from kvstore.cluster.protocol.messages import MOVING_PROTOCOL, Alive, Answer, Heartbeat, Respond
+from kvstore.cluster.repair.amnesia.recollection import Recollection
+from kvstore.cluster.repair.parts import Parts
+from kvstore.cluster.wall_watch import WallWatch
+
+QUICK_BEATS, QUICK_INTERVAL_S = 100, 0.02
+"""A node that has just started asks what others remember of it before it takes part, and asks quickly for a while."""
+HEARD_S = 1.0
+"""How long a node that stops waits for the others to say that they have heard of it."""
+LEAVE_S = 0.03
+"""For what is on the connections that they have opened, which keep no order with its own."""
+
+
+class Heartbeats:
+    """One node's."""
+
+    def __init__(self, parts: Parts, recollection: Recollection, wall_watch: WallWatch) -> None:
+        self._parts, self._recollection, self._wall_watch = parts, recollection, wall_watch
+        self._clock, self._roster, self._transport = parts.context.clock, parts.context.roster, parts.context.transport
+        self._beaten_by_s: dict[int, float] = {}
+        self._bars_heard: dict[int, int] = {}
+        self.is_leaving = False
+        """Whether the others are told that this node stops."""
+
+    async def run(self, before_each: Callable[[], None]) -> None:
+        """Beats, for ever."""
+        beats = 0
+        while True:
+            before_each()
+            self.beat_all()
+            self._wall_watch.look()
+            beats += 1
+            is_asking = self._parts.fitness.bars & Bar.UNVERIFIED and beats < QUICK_BEATS
+            await asyncio.sleep(QUICK_INTERVAL_S if is_asking else HEARTBEAT_INTERVAL_S)
+
+    def beat_all(self) -> None:
+        """One beat to each other member."""
+        beat, answered = self._beat(), partial(self._answered, self._clock.monotonic_s(), self._recollection.boot)
+        for slot in self._others:
+            self._transport.send(slot, beat, answered)
+
+    async def be_heard(self, deadline_s: float) -> None:
+        """Until the others have read what this node has said so far, and what they had sent before that is here."""
+        others = list(filter(self._transport.is_alive, self._others))
+        if others and (within_s := min(HEARD_S, deadline_s - self._clock.monotonic_s())) > 0:
+            await asyncio.gather(*(ask(self._transport, slot, self._beat(), within_s) for slot in others))
+            await asyncio.sleep(LEAVE_S)
+
+    def handle(self, beat: Heartbeat, respond: Respond, token: int) -> None:
+        """Answers a peer's beat at once."""
+        parts, recollection = self._parts, self._recollection
+        self._beaten_by_s[beat.slot], self._bars_heard[beat.slot] = self._clock.monotonic_s(), beat.fitness
+        self._note(beat.slot, beat.protocol)
+        told, is_noted = recollection.beaten_by(beat), recollection.has_noted(beat.slot)
+        wall_ms, sequence, highest = self._clock.wall_ms(), parts.engine.commit_sequence, parts.context.ballots.highest
+        recall = recollection.recall(beat)
+        respond(token, Alive(wall_ms, sequence, self._bars, told, highest, is_noted, recall, MOVING_PROTOCOL))
+
+    def _answered(self, sent_s: float, boot: int, slot: int, answer: Answer) -> None:
+        if isinstance(answer, Alive):
+            self._wall_watch.heard(slot, answer.wall_ms, sent_s)
+            # A beat that came meanwhile, on the other connection, may be newer: "fit again", or "stopping".
+            if self._beaten_by_s.get(slot, -inf) <= sent_s:
+                self._bars_heard[slot] = answer.fitness
+            self._note(slot, answer.protocol)
+            self._recollection.answered(slot, answer, sent_s, boot)
+
+    def _note(self, slot: int, protocol: int) -> None:
+        self._roster.protocols[slot] = protocol
+        self._roster.told(slot, self._bars_heard[slot] | self._wall_watch.seen(slot))
+
+    def _beat(self) -> Heartbeat:
+        engine, slot, boot = self._parts.engine, self._parts.slot, self._recollection.boot
+        wall_ms = self._clock.wall_ms()
+        return Heartbeat(wall_ms, engine.commit_sequence, self._bars, slot, engine.incarnation, boot, MOVING_PROTOCOL)
+
+    @property
+    def _bars(self) -> Bar:
+        bars = self._parts.fitness.bars
+        return bars | Bar.LEAVING if self.is_leaving else bars
+
+    @property
+    def _others(self) -> list[int]:
+        return [slot for slot in self._parts.topology().by_slot if slot != self._parts.slot]
