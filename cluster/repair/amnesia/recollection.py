@@ -92,6 +92,8 @@ class Recollection:
             self.verification.lose(engine.was_cut_short)
             commits.set_fact(RECOVERY, engine.was_cut_short.encode())
         self.rounds = Rounds(parts, clock_offset_max_s)
+        if self.verification.is_copied:
+            self.rounds.step_aside()
         self.witness = Witness(parts)
         self.recovery = Recovery(parts, self.rounds, self._recovered)
         self.quarantine = Quarantine(parts, self.rounds, self.recovery, self.lose)

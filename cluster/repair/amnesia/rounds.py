@@ -22,9 +22,11 @@ from kvstore.cluster.protocol.prepared import PreparedBallots
 from kvstore.cluster.protocol.proposer import Chosen, Proposer, Refuted, Uncertain
 from kvstore.cluster.repair.parts import Parts
 from kvstore.cluster.tasks import settle
-from kvstore.storage.ballot import ballot_of, unix_ms_of
+from kvstore.storage.ballot import COUNTERS_MAX, ballot_of, unix_ms_of
 from kvstore.storage.record import Record
 
+ASIDE_MS_MAX = 250
+"""Well within what clocks may be off, and room for very many ballots."""
 SETTLE_S = 5.0
 """How long one round may take; it is tried again."""
 ANSWER_S = 10.0
@@ -83,6 +85,12 @@ class Rounds:
         """
         ballots = self._context.ballots
         ballots.absorb(ballot_of(max(ballots.now_ms(), self._heard_ms) + RESERVE_MS, 0, 0))
+
+    def step_aside(self) -> None:
+        """Of a copied folder, which takes weak writes before it knows whether it is old: an earlier run may have
+        counted on from the same ceiling, so this one begins somewhere else."""
+        ballots, below = self._context.ballots, self._context.random.randrange
+        ballots.absorb(ballot_of(unix_ms_of(ballots.highest) + below(1, ASIDE_MS_MAX), below(COUNTERS_MAX), 0))
 
     async def ask(self, slot: int, request: Request) -> Answer:
         """One message to one replica; Lost when nothing came in time."""
