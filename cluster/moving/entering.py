@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from kvstore.cluster.membership.peer_memory import PEERS
 from kvstore.cluster.membership.topology import Phase, Topology, encode_topology
+from kvstore.cluster.moving.register import FORGOTTEN
 from kvstore.cluster.repair.amnesia.verification import RECOVERY
 from kvstore.storage.engine import MOVED_FACT
 
@@ -29,4 +30,6 @@ def facts_of_admission(topology: Topology, slot: int) -> dict[str, bytes]:
     move = topology.move
     is_new = move is not None and move.phase is Phase.ADMITTING and slot in move.joining
     facts = facts_of(topology, slot) | {PEERS: b""}
-    return facts if is_new or not topology.is_changed else facts | {RECOVERY: NEW_FOLDER.encode()}
+    if is_new:  # what it forgot in an earlier slot is of no concern to this one
+        return facts | {RECOVERY: b"", FORGOTTEN: b""}
+    return facts | {RECOVERY: NEW_FOLDER.encode()} if topology.is_changed else facts
