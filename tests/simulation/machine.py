@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine
+from contextlib import suppress
 from copy import deepcopy
 from random import Random
 from typing import Any, TypeVar
@@ -172,7 +173,8 @@ class Process:
         was_serving, self.is_serving = self.is_serving, False
         if was_serving:
             await self.node.drain(self.machine.options.timeout_s)
-            await self._commits.wait(self._commits.ticket)
+            with suppress(CommitFailed):  # then it is killed
+                await self._commits.wait(self._commits.ticket)
         self.machine.network.loop.call_soon(self.machine.succeed, self, admitted_to, context=self.machine.outside)
 
     def _enter(self, topology: Topology) -> None:
