@@ -36,6 +36,7 @@ from kvstore.cluster.protocol.messages import (
     Accept,
     AcceptMany,
     DigestRead,
+    Heartbeat,
     OnTopology,
     Prepare,
     PrepareMany,
@@ -285,6 +286,8 @@ class Connection:
         network, source = self._network, self._source.process
         network.trace.frame(network.loop.time(), source.host, self._target.host, frame)
         requests = decode_requests(frame)
+        if self._target.transport.has_parted_from(source):  # all else may come however late: the protocol must bear it
+            requests.items[:] = [item for item in requests.items if type(item[1]) is not Heartbeat]
         self._target.home.hand_on(requests, source.identity.name, self._age_ms(requests.sent_ms), self._respond)
 
     def _age_ms(self, sent_ms: int) -> int:
@@ -424,6 +427,10 @@ class SimulatedTransport:
             return False
         self._let_in[caller.host] = caller.identity
         return True
+
+    def has_parted_from(self, caller: Process) -> bool:
+        """Whether the next process of that node was let in: a real listener closes this one's connections then."""
+        return not caller.life.is_alive and self._let_in.get(caller.host) != caller.identity
 
     def target_died(self, host: int) -> None:
         """The kernel of the other machine says so."""
