@@ -87,7 +87,7 @@ class Admin:
             with suppress(EpochEnded):
                 await self._register.change(topology, lambda cell: Cell(following=begun) if cell == staged else cell)
             move = self._parts.topology().last_move
-            if move is not None and (move.number, move.steps) == (begun.epoch, plan.steps):
+            if move is not None and id_of(move.number - 1, move.steps, move.given_up) == plan.id:
                 return plan
         raise ChangeRefused("The plan is another one by now, and this one was not committed; look at it again")
 

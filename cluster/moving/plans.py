@@ -149,5 +149,5 @@ def loss_of(before: Topology, forced: Topology, whole: Collection[int]) -> Loss:
         partitions_lost=lost,
         partitions_behind=behind,
         n_after=len(move.placement[0]),
-        warnings=tuple(warnings),
+        warnings=tuple(warnings) or ("no key and no member is lost: only votes on a change of members are",),
     )

@@ -40,6 +40,9 @@ def obstacles(topology: Topology, reports: Reports) -> Iterator[str]:
     for slots in dict.fromkeys((move.electorate, tuple(member.slot for member in move.members))):
         if len(reports.keys() & slots) < majority(len(slots)):
             yield f"a majority of {', '.join(topology.names(slots))}"
+    forgetful = [slot for slot in move.electorate if slot in reports and not reports[slot].is_voting]
+    if len(move.electorate) - len(forgetful) < majority(len(move.electorate)):
+        yield f"{', '.join(topology.names(forgetful))}: votes were lost; if that lasts, see `kvstore cluster recover`"
     if topology.is_ending:
         return
     arriving = gaining(topology, move).union(move.joining)

@@ -135,7 +135,8 @@ class TopologyRegister:
         if was_sent:
             raise ChangeUnknown(f"{few} in time. It may take effect, now or later; `kvstore cluster plan` tells")
         raise ChangeUnavailable(
-            f"{few}. Nothing was changed; bring them back, or, if they are gone for good, see `kvstore cluster recover`"
+            f"{few}. Nothing was changed; bring them back, or, if they or their folders are gone for good, see "
+            "`kvstore cluster recover`"
         )
 
     def changed(self, cell: Cell, function: Callable[[Cell], Cell]) -> Cell:
