@@ -27,7 +27,7 @@ CHANGES = (("join", "n2", "n3"), ("join", "n4", "n5"), ("leave", "n2", "n3"))
 VALUE = "x" * 255
 BATCH = 1_000
 BUSY_KEYS = 2_000
-QUIET_S = 15.0
+QUIET_S = 10.0
 
 
 class Load:
@@ -42,7 +42,7 @@ class Load:
         """For ever."""
         began_s = time.monotonic()
         async with asyncio.TaskGroup() as requests:
-            for number in itertools.count():
+            for number in itertools.count() if rate else ():
                 due_s = began_s + number / rate
                 await asyncio.sleep(due_s - time.monotonic())
                 requests.create_task(self._ask(due_s))
@@ -59,7 +59,7 @@ class Load:
     def p99_ms(self) -> float:
         """Since it was last asked."""
         took_s, self._took_s = sorted(self._took_s), []
-        return 1000 * took_s[len(took_s) * 99 // 100]
+        return 1000 * took_s[len(took_s) * 99 // 100] if took_s else 0.0
 
     async def quiet_p99_ms(self) -> float:
         """Once what went before has settled."""
@@ -140,7 +140,7 @@ async def measure(cluster: LocalCluster, keys: int, rate: int, verifies: bool) -
 
 @click.command(help=__doc__)
 @click.option("--keys", default=100_000, show_default=True)
-@click.option("--rate", default=400, show_default=True, help="Requests a second.")
+@click.option("--rate", default=400, show_default=True, help="Requests a second; 0 for an idle cluster.")
 @click.option("--verify", is_flag=True, help="Run `kvstore verify` all the while; it takes a share of the machine.")
 def main(keys: int, rate: int, verify: bool) -> None:
     async def run(cluster: LocalCluster) -> bool:

@@ -22,14 +22,14 @@ from kvstore.cluster.moving.register import Cell, EpochEnded, TopologyRegister
 from kvstore.cluster.protocol.moving_messages import Weigh, Weighed
 from kvstore.cluster.repair.parts import Parts
 from kvstore.cluster.tasks import until
-from kvstore.cluster.workers import work_on_all
 from kvstore.storage.ballot import SLOTS_MAX
 
 CALL_S = 3.0
 """A node that waits to be admitted calls several times within this time."""
 SILENCE_S = 1.5
 """How long a member must stay silent before it is given up: one that has just started is dialled within a second."""
-WEIGH_S, WEIGHED_AT_ONCE = 3.0, 8
+WEIGH_S, WEIGHED_KEYS, WEIGHED_MIN = 3.0, 10_000, 8
+"""Partitions are weighed for so long, or until so many keys in so many of them make a fair sample."""
 
 
 class Admin:
@@ -145,7 +145,7 @@ class Admin:
         return [slot for slot in topology.by_slot if not self._parts.context.transport.is_alive(slot)]
 
     async def _weigh(self, topology: Topology, partitions: Iterable[int]) -> dict[int, Weighed]:
-        """Those that could not be weighed in time count as the mean of the others: keys lie evenly."""
+        """Those that are not weighed count as the mean of the others: keys lie evenly."""
         context, weights = self._parts.context, dict[int, Weighed]()
 
         async def weigh(partition: int) -> None:
@@ -156,7 +156,10 @@ class Admin:
 
         with suppress(TimeoutError):
             async with asyncio.timeout(WEIGH_S):
-                await work_on_all(partitions, weigh, WEIGHED_AT_ONCE)
+                for partition in partitions:
+                    await weigh(partition)
+                    if len(weights) >= WEIGHED_MIN and sum(one.keys for one in weights.values()) > WEIGHED_KEYS:
+                        break
         known, count = weights.values(), len(weights) or 1
         mean = Weighed(sum(one.keys for one in known) // count, sum(one.bytes for one in known) // count)
         return dict.fromkeys(partitions, mean) | weights

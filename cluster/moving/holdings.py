@@ -112,7 +112,8 @@ class Holdings:
                 except StorageError as error:
                     log.error("a partition that has moved can't be dropped yet", partition=partition, error=str(error))
                     await asyncio.sleep(RETRY_S)
-        self._reclaiming.begin()
+        if topology.move is None:  # it holds writes up, and a change may fill the room again
+            self._reclaiming.begin()
 
 
 def size_of(key: bytes, state: ReplicaState | None) -> int:

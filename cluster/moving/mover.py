@@ -29,6 +29,8 @@ from kvstore.cluster.repair.parts import Parts
 LOOK_S, IDLE_LOOK_S = 0.1, 0.5
 """Between two looks at a change, and at whether there is one."""
 ANSWER_S = 2.0
+SHARING = 3
+"""Nodes that share one pace at most: where more are at work, they mostly work on other replica sets."""
 PATIENCE_S = 5.0
 """How long an epoch waits for the requests of the one before: as long as they have, unless they ask for more."""
 
@@ -64,7 +66,9 @@ class Mover:
         if self._streaming is not None:
             self._streaming.cancel()
         self._entered_s, self._stream, self._debts = self._now_s(), None, None
+        self._pace.share = 1 / SHARING
         if move is not None and move.phase is Phase.STREAMING:
+            self._pace.share = 1 / min(len(readiness.gaining(parts.topology(), move)) or SHARING, SHARING)
             self._stream = Stream(parts, self._pace)
             self._streaming = parts.tasks.spawn(self._stream.run(), "stream partitions")
         self.tidy_up()

@@ -11,10 +11,11 @@ from kvstore.cluster.clock import Clock
 
 BYTES_PER_S = 32 << 20
 """What one node takes in, unless it is set."""
-BUSY_ROWS_PER_S = 4_000
-"""While applications ask: about a quarter of what a node can do."""
-STEP_ROWS, BUSY_STEP_ROWS = 1_000, 100
-"""A step holds up the loops and disks that take part, a hundred rows for about as long as a write takes."""
+BUSY_ROWS_PER_S = 2_400
+"""While applications ask, for all who work on one replica set: about a quarter of a core. More bytes a second than
+BYTES_PER_S raise it alike."""
+STEP_ROWS, BUSY_STEP_ROWS = 1_000, 32
+"""A step holds up the loops and disks that take part, the smaller one for about as long as a write takes."""
 BUSY_S = 1.0
 """How long after the last request applications count as being at work."""
 
@@ -28,6 +29,12 @@ class Pace:
         """Counted by the node: the messages by which applications read and write."""
         self._seen, self._busy_until_s = 0, float("-inf")
         self._began_s, self._took_s = self._now_s(), 0.0
+        self.share = 1.0
+        """This node's of the rows: less where others stream from the same replicas, or drop rows beside it."""
+
+    @property
+    def _rows_per_s(self) -> float:
+        return BUSY_ROWS_PER_S * self.share * max(1, self.bytes_per_s / BYTES_PER_S)
 
     @property
     def _is_busy(self) -> bool:
@@ -38,12 +45,12 @@ class Pace:
     def begin(self) -> int:
         """A step begins; how many rows it may have. Where everything takes long, a larger one is not felt more."""
         self._began_s = self._now_s()
-        rows = max(BUSY_STEP_ROWS, int(self._took_s * BUSY_ROWS_PER_S / 2)) if self._is_busy else STEP_ROWS
+        rows = max(BUSY_STEP_ROWS, int(self._took_s * self._rows_per_s / 2)) if self._is_busy else STEP_ROWS
         return min(rows, STEP_ROWS)
 
     async def rest(self, rows: int, size_bytes: int = 0) -> None:
         """The step has ended, and done so much."""
         took_s = self._now_s() - self._began_s
         self._took_s = min(took_s, 1.5 * self._took_s + 0.001)  # one slow step says little
-        due_s = max(size_bytes / self.bytes_per_s, rows / BUSY_ROWS_PER_S if self._is_busy else 0)
+        due_s = max(size_bytes / self.bytes_per_s, rows / self._rows_per_s if self._is_busy else 0)
         await asyncio.sleep(max(due_s - took_s, 0))

@@ -27,6 +27,7 @@ from kvstore.cluster.link.handshake import (
     encode_greeting,
     prove,
 )
+from kvstore.cluster.protocol.messages import MOVING_PROTOCOL
 from tests.cluster.client import Client
 from tests.cluster.harness import ClusterHarness, wait_until
 
@@ -216,7 +217,7 @@ def test_the_nodes_own_proof_opens_nothing(n1: Client, stranger: Stranger) -> No
     ("other", "reason"),
     [
         ({"cluster_id": "0" * 32}, "another cluster"),
-        ({"protocol": PROTOCOL_VERSION + 1}, f"protocol {PROTOCOL_VERSION + 1}"),
+        ({"protocol": MOVING_PROTOCOL + 1}, f"protocol {MOVING_PROTOCOL + 1}"),
         ({"name": "n1"}, "own name"),
     ],
     ids=["cluster", "version", "name"],
