@@ -310,6 +310,14 @@ class Engine(Protocol):
         Like `write`, never while one is under way. Raises CantMend or NotNow, which changed nothing; or CommitFailed.
         """
 
+    async def pack(self, left: range | None, limit: int) -> range:
+        """Moves so many rows together, so that the gaps which dropped ones left between them can be reclaimed.
+
+        Starts from None, and goes on from what it gives, until that is empty. Rows get new numbers, and nothing else
+        changes. Like `write`, never while one is under way. Raises NotNow or PagesDamaged, which changed nothing; or
+        CommitFailed.
+        """
+
     async def reclaim(self, bytes_max: int) -> int:
         """Gives up to about so many bytes that deleted rows left behind back to the file system; how many it gave.
 

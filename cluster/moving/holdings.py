@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 from zlib import crc32
 
 import msgspec
@@ -31,6 +32,10 @@ from kvstore.storage.record import ReplicaState
 LOAD_KEYS_FIRST, LOAD_KEYS_MAX = 8, 64
 """Loaded at a time: few until it is seen that their values are small."""
 RETRY_S = 1.0
+DROPPED = "partitions_dropped"
+"""The fact that says how many partitions have gone since the rows were last moved together."""
+PACK_SHARE = 0.1
+"""Of those that are held: from so many on it is worth it."""
 log = structlog.get_logger()
 
 
@@ -40,6 +45,7 @@ class Holdings:
     def __init__(self, parts: Parts, pace: Pace) -> None:
         self._parts, self._pace = parts, pace
         self._reclaiming = Reclaiming(parts.engine, parts.commits, parts.tasks)
+        self._dropped = int(parts.engine.facts.get(DROPPED, b"0"))
 
     async def answer(self, request: StreamRequest, respond: Respond, token: int) -> None:
         """Tells only what it can vouch for, from before it begins to read until it is through."""
@@ -102,18 +108,44 @@ class Holdings:
         """
         parts, topology = self._parts, self._parts.topology()
         await parts.replica.partitions.caught_up()
-        for partition in range(topology.partitions):
-            while not topology.keeps(parts.slot, partition):
-                parts.replica.gates.void(partition)
-                try:
-                    if not (rows := await parts.replica.partitions.drop(partition, self._pace.begin())):
-                        break
-                    await self._pace.rest(rows)
-                except StorageError as error:
-                    log.error("a partition that has moved can't be dropped yet", partition=partition, error=str(error))
-                    await asyncio.sleep(RETRY_S)
+        gone = [partition for partition in range(topology.partitions) if not topology.keeps(parts.slot, partition)]
+        for partition in gone:
+            await self._drop(partition)
         if topology.move is None:  # it holds writes up, and a change may fill the room again
+            if self._dropped > PACK_SHARE * (topology.partitions - len(gone)):
+                await self._pack()
             self._reclaiming.begin()
+
+    async def _drop(self, partition: int) -> None:
+        replica, dropped = self._parts.replica, self._dropped + 1
+        replica.gates.void(partition)
+        while True:
+            try:
+                if not (rows := await replica.partitions.drop(partition, self._pace.begin())):
+                    return
+                self._note(dropped)
+                await self._pace.rest(rows)
+            except StorageError as error:
+                log.error("a partition that has moved can't be dropped yet", partition=partition, error=str(error))
+                await asyncio.sleep(RETRY_S)
+
+    async def _pack(self) -> None:
+        """Rows lie in the order in which they came, so a partition that goes leaves a gap on every page."""
+        left: range | None = None
+        try:
+            while left is None or left:
+                rows = self._pace.begin()
+                left = await self._parts.commits.alone(partial(self._parts.engine.pack, left, rows))
+                await self._pace.rest(rows)
+        except StorageError as error:
+            log.warning("not all room of partitions that have moved is given back now", error=str(error))
+        else:
+            self._note(0)
+
+    def _note(self, dropped: int) -> None:
+        if dropped != self._dropped:
+            self._dropped = dropped
+            self._parts.commits.set_fact(DROPPED, b"%d" % dropped)
 
 
 def size_of(key: bytes, state: ReplicaState | None) -> int:

@@ -225,6 +225,11 @@ class SqliteEngine:
         self._usable_reader()
         await self._in_thread(partial(self._writer.mend, rows), self._mended)
 
+    async def pack(self, left: range | None, limit: int) -> range:
+        """See Engine."""
+        self._usable_reader()
+        return await self._in_thread(partial(self._writer.pack, left, limit), self._note_failure)
+
     async def reclaim(self, bytes_max: int) -> int:
         """See Engine."""
         self._usable_reader()
@@ -317,7 +322,7 @@ class SqliteEngine:
         if isinstance(outcome, int):
             self.commit_sequence = outcome
 
-    def _note_failure(self, outcome: int | BaseException) -> None:
+    def _note_failure(self, outcome: object) -> None:
         """After any failure but those that changed nothing, this engine refuses everything."""
         if isinstance(outcome, BaseException) and not isinstance(outcome, (NotNow, CantMend)):
             self._failure = outcome

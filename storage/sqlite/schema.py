@@ -249,6 +249,14 @@ WEIGH = """SELECT count(*), count(size), total(size), max(place) FROM (
     WHERE place >= ? AND place < ? ORDER BY place LIMIT ?)"""
 """Parameters: the first place, the first behind the last, limit. Doesn't read values."""
 
+LAST_ROW = "SELECT coalesce(max(rowid), 0) FROM records"
+NEXT_ROWS = """SELECT min(rowid), max(rowid)
+    FROM (SELECT rowid FROM records WHERE rowid >= ? AND rowid < ? ORDER BY rowid LIMIT ?)"""
+MOVE_ROWS = f"""UPDATE records SET rowid = rowid + ?
+    WHERE rowid BETWEEN ? AND ? AND coalesce(length(value), 0) < {4 * PAGE_BYTES}"""
+"""To the end of the table, where pages are filled: SQLite frees none that is still a third full. Larger values have
+pages of their own."""
+
 PURGEABLE = f"""SELECT place, key FROM records INDEXED BY records_to_purge
     WHERE {MAY_BE_PURGED} AND place >= ? AND place < ? AND max(ballot, promised) <= ?
     AND (value IS NULL OR expires_at_ms < ?) AND fences IS NULL ORDER BY place"""

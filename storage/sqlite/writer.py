@@ -30,6 +30,7 @@ from kvstore.storage.engine import (
     FolderDamaged,
     FolderUnusable,
     NotNow,
+    PagesDamaged,
     WriteLocked,
 )
 from kvstore.storage.keyspace import hash_of
@@ -287,6 +288,24 @@ class Writer:
             connection.execute("BEGIN IMMEDIATE")
             self._folder.cut_log_behind_its_end()
             connection.execute("ROLLBACK")
+
+    def pack(self, left: range | None, limit: int) -> range:
+        """See Engine.pack."""
+        with self._failing_for_good() as connection:
+            try:
+                (end,) = connection.execute(schema.LAST_ROW).fetchone()
+                left = range(end + 1) if left is None else left
+                first, last = connection.execute(schema.NEXT_ROWS, (left.start, left.stop, limit)).fetchone()
+                if first is None:
+                    return range(0)
+                shift = max(end + 1, left.stop) - first
+                self._play(connection, partial(connection.execute, schema.MOVE_ROWS, (shift, first, last)))
+                self._look_after_log(connection)
+                return range(last + 1, left.stop)
+            except sqlite3.DatabaseError as error:
+                if not is_malformed(error):
+                    raise
+        raise PagesDamaged("rows can't be moved together, for one of them is damaged; the scrub sees to it")
 
     def reclaim(self, bytes_max: int) -> int:
         """See Engine.reclaim."""

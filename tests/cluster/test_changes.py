@@ -12,6 +12,7 @@ from pathlib import Path
 from threading import Thread
 from typing import Any
 
+from kvstore.storage.sqlite.folder import DATABASE_NAME
 from tests.cluster.cli_runner import Cli
 from tests.cluster.client import Client, until_ok
 from tests.cluster.dev_runner import Dev
@@ -35,8 +36,8 @@ def members(cli: Cli) -> dict[str, Any]:
     return {member["name"]: member for member in cli("status").json()["members"]}
 
 
-def fill(cluster: ClusterHarness) -> None:
-    batch = json.dumps({"operations": [{"op": "put", "key": key, "value": value} for key, value in VALUES.items()]})
+def fill(cluster: ClusterHarness, values: dict[str, str] = VALUES) -> None:
+    batch = json.dumps({"operations": [{"op": "put", "key": key, "value": value} for key, value in values.items()]})
     with closing(Client(cluster.http_address("n1"))) as client:
         answer = client.call("POST", "/v1/batch?w=all&timeout=1m", batch.encode(), {"Content-Type": "application/json"})
     assert {result["status"] for result in answer.json()["results"]} == {200}
@@ -156,6 +157,19 @@ def test_a_node_is_replaced_another_moves_and_a_lost_majority_is_given_up(tmp_pa
         assert list(members(last)) == ["n1", "n2", "n4"]
         assert do(last, f"recover --accept-data-loss --loss {looked.json()['id']}")["is_done"]
         assert kept(cluster, "n4") == VALUES
+
+
+def test_the_room_of_partitions_that_have_moved_is_given_back(tmp_path: Path) -> None:
+    """Of small rows, which share their pages with those that stay."""
+    with ClusterHarness(tmp_path) as cluster:
+        values = {f"kept/{number}": f"{number:04}" * 300 for number in range(1_000)}
+        for first in range(200):  # few at a time, as applications write: a bulk load is sorted by partition
+            fill(cluster, dict(list(values.items())[first::200]))
+        do(Cli(cluster.endpoints), f"join {cluster.add()}", "commit")
+        files = [tmp_path / "n1" / f"{DATABASE_NAME}{suffix}" for suffix in ("", "-wal")]
+        size = 750 // 3 * 4_096 + 220_000  # three in four rows stay, three to a page; indexes and hash trees
+        wait_until(lambda: sum(file.stat().st_size for file in files) < size, "a quarter of the room")
+        assert kept(cluster, "n1") == values
 
 
 def test_a_commit_whose_request_and_then_whose_answer_is_lost_is_made_once(tmp_path: Path) -> None:

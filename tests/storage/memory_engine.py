@@ -288,6 +288,11 @@ class MemoryEngine:
             self.folder.remove(key)
         self.folder.commit_sequence += bool(still)
 
+    async def pack(self, left: range | None, limit: int) -> range:
+        """See Engine. There are no gaps."""
+        self._refuse_if_unusable()
+        return range(0)
+
     async def reclaim(self, bytes_max: int) -> int:
         """See Engine. There is nothing to give back."""
         self._refuse_if_unusable()
