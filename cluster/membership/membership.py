@@ -6,7 +6,8 @@ the first topology is complete once every member has said its zone in a handshak
 
 A copy of a folder holds all that its node knew, the cluster's identity and its members' addresses too. So a folder goes
 with the addresses that it knows, and with no others: started with others it is a copy, or it has moved, and nobody can
-tell which. To say so is left to people; from then on it belongs to another cluster, and can't reach the first one.
+tell which. To say so is left to people: by a change of its address (epochs.py), or by making it one of another cluster,
+which can't reach the first one.
 """
 
 from __future__ import annotations

@@ -102,8 +102,9 @@ class Standing:
 
     @property
     def is_member(self) -> bool:
-        """As far as it knows."""
-        return not self.is_joining and self.slot in self.topology().by_slot
+        """As far as it knows. Its slot may be another's, if it was admitted by a majority that was given up since."""
+        member = self.topology().by_name.get(self._config.name)
+        return not self.is_joining and member is not None and member.slot == self.slot
 
     def why_outside(self) -> str | None:
         """That it is no member, or soon none, in words."""
