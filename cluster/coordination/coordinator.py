@@ -193,8 +193,8 @@ class Coordinator:
         topology = self._topology()
         slots = topology.replicas_of(request.key)
         own, votes = self._own_slot, topology.votes_of(request.key)
-        if topology.placement and (needed := fitted(request.level, topology.n, request.needed)) != request.needed:
-            request = replace(request, needed=needed)
+        if request.needed > topology.n or (request.level is Level.STRONG and request.needed < topology.majority):
+            request = replace(request, needed=fitted(request.level, topology.n, request.needed))
         may_be_alone = request.level is not Level.STRONG and request.needed == 1
         if may_be_alone and own in slots and votes((own,)) and self._is_readable(own):
             state = self._replica.peek_committed(request.key)
