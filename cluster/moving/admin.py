@@ -16,7 +16,7 @@ from kvstore.cluster.membership.steps import Join, Replace, Step, with_step
 from kvstore.cluster.membership.topology import Member, Phase, Topology
 from kvstore.cluster.moving import readiness
 from kvstore.cluster.moving.mover import Mover
-from kvstore.cluster.moving.outcomes import ChangeRefused, ChangeUnavailable, Loss, Plan, Progress
+from kvstore.cluster.moving.outcomes import ChangeRefused, ChangeUnavailable, ChangeUnknown, Loss, Plan, Progress
 from kvstore.cluster.moving.plans import id_of, loss_of, plan_of
 from kvstore.cluster.moving.register import Cell, EpochEnded, TopologyRegister
 from kvstore.cluster.protocol.moving_messages import Weigh, Weighed
@@ -89,6 +89,11 @@ class Admin:
             move = self._parts.topology().last_move
             if move is not None and id_of(move.number - 1, move.steps, move.given_up) == plan.id:
                 return plan
+            if move is not None and move.number > topology.epoch + 1:
+                raise ChangeUnknown(
+                    "A later change has begun meanwhile, and this node can't tell whether this one came before it. "
+                    "`kvstore cluster` shows the members as they are now"
+                )
         raise ChangeRefused("The plan is another one by now, and this one was not committed; look at it again")
 
     async def _cell(self, function: Callable[[Cell], Cell] = lambda cell: cell) -> tuple[Topology, Cell]:
