@@ -15,7 +15,7 @@ from typing import Any
 from kvstore.addresses import Address, MemberAddress
 from kvstore.cluster.repair.floors.criterion import shortest_purge_after_s
 from kvstore.settings import SETTINGS, NodeConfig, Setting
-from kvstore.settings.files import read_toml
+from kvstore.settings.files import read_toml, shown_path
 from kvstore.settings.values import bare
 from kvstore.storage.sqlite.folder import DATABASE_NAME
 
@@ -24,7 +24,9 @@ __all__ = ["Address", "ConfigError", "MemberAddress", "NodeConfig", "load_config
 _NEAR_MISS = 0.8  # a letter or two away from a setting's name; measured on KVSTORE_ENDPOINTS and its like
 _PREFIX = re.compile(r"\W*(export\s+)?KVSTORE_", re.IGNORECASE)
 """What the names of variables begin with, also where a file was read with a mark, a quote or an `export`."""
-_OTHERS = re.compile(r"KVSTORE_(ENDPOINTS|CONFIG|TEST_.*|(.+_)?(SERVICE_(HOST|PORT).*|PORT(_\d+_.*)?))")
+_OTHERS = re.compile(
+    r"KVSTORE_(ENDPOINTS|CA|CERT|KEY|TOKEN(_FILE)?|CONFIG|TEST_.*|(.+_)?(SERVICE_(HOST|PORT).*|PORT(_\d+_.*)?))"
+)
 """Variables of the client, of `serve` itself, of tests, and those that Kubernetes makes for a service `kvstore`."""
 _BY_NAME = {setting.name: setting for setting in SETTINGS}
 
@@ -80,7 +82,8 @@ def _parse_all(
         try:
             values[setting.name] = setting.read(text)
         except ValueError as wrong:
-            faults.append(f"{origin} is {text!r}, which can't be used: it must be {wrong}")
+            shown = shown_path(text) if setting.is_secret else repr(text)
+            faults.append(f"{origin} is {shown}, which can't be used: it must be {wrong}")
     return values
 
 

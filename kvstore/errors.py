@@ -238,7 +238,8 @@ def _with_those_below(kind: type[KvstoreError]) -> Iterator[type[KvstoreError]]:
 KIND_OF_CODE: dict[str, type[KvstoreError]] = {
     **{kind.code: kind for kind in _with_those_below(KvstoreError)},
     **dict.fromkeys(("bad-parameter", "bad-key", "bad-json", "quorum-too-small", "quorum-too-large"), BadRequest),
-    "unauthenticated": NotAllowed,
+    **dict.fromkeys(("unauthenticated", "too-many-attempts"), NotAllowed),
+    "token-exists": Exists,
     "change-refused": ConditionFailed,
     "slow-body": Unavailable,
 }

@@ -17,6 +17,7 @@ from typing import Any
 
 from kvstore.addresses import Address, MemberAddress, parse_address, parse_host, parse_members, parse_name
 from kvstore.cluster.levels import Level
+from kvstore.settings.files import read_token
 from kvstore.settings.values import bare, one_of, parts, path, seconds, secret, size, switch, whole_number
 
 VALUE_BYTES_MAX_MAX = 16 << 20
@@ -38,6 +39,8 @@ class Setting:
     """As somebody would write it. None: it must be given."""
     help: str
     parse: Callable[[str], Any]
+    is_secret: bool = False
+    """Whether it names the file of a secret, which somebody may give in its place."""
 
     def read(self, text: str) -> Any:
         """The value that this text means, with whatever a file or a program left around it."""
@@ -68,6 +71,20 @@ def _seeds(text: str) -> tuple[Address, ...]:
 
 def _zone(text: str) -> str:
     return parse_name(text) if text else ""
+
+
+def _file(text: str) -> Path | None:
+    return path(text) if bare(text) else None
+
+
+def _token_file(text: str) -> Path | None:
+    file = _file(text)
+    try:
+        return file if file and read_token(file) else None
+    except OSError as error:
+        raise ValueError(f"a file that can be read ({error.strerror})") from None
+    except ValueError as error:
+        raise ValueError(f"a file with a token; {error}") from None
 
 
 def _setting(
@@ -110,7 +127,23 @@ class NodeConfig:
                                      name="cluster_secret_file", shown=False)
     """Without one, b"", on a machine of one's own only."""
     allow_insecure: bool = _setting(
-        "", "false", "serve HTTP, which has no authentication yet, beyond this machine", switch)
+        "", "false", "serve HTTP beyond this machine though it lacks TLS or authentication", switch)
+    tls_cert: Path | None = _setting("FILE", "", "this node's certificate, in PEM: it then serves HTTPS", _file)
+    tls_key: Path | None = _setting("FILE", "", "the private key of --tls-cert", _file, shown=False)
+    tls_client_ca: Path | None = _setting("FILE", "", "applications must show a certificate of this authority", _file)
+    peer_tls_ca: Path | None = _setting(
+        "FILE", "", "the authority of the nodes' certificates: they then speak mutual TLS with each other", _file)
+    peer_tls_cert: Path | None = _setting("FILE", "", "the certificate shown to nodes, if not --tls-cert", _file)
+    peer_tls_key: Path | None = _setting("FILE", "", "the private key of --peer-tls-cert", _file, shown=False)
+    allow_plaintext: bool = _setting(
+        "", "false", "while a cluster changes to TLS: speak in the clear with those who have none yet", switch)
+    root_token_file: Path | None = _setting(
+        "FILE", "", "file with the token that may do everything: requests then need a token", _token_file, shown=False)
+    health_access: str = _setting("ACCESS", "open", "open, or closed: /livez and /readyz need a token where others do",
+                                  one_of("open", "closed"))
+    metrics_access: str = _setting("ACCESS", "closed", "open, or closed: /metrics needs a token where others do",
+                                   one_of("open", "closed"))
+    audit_log: Path | None = _setting("FILE", "", "where to note who did what to which key, without values", _file)
     allowed_hosts: tuple[str, ...] = _setting(
         "HOST,...", "", "more names that may stand in a request's Host header", _hosts)
     consistency: Level = _setting("LEVEL", "strong", "the level of requests that name none",
@@ -156,4 +189,4 @@ class NodeConfig:
         return next(member.peer for member in self.members if member.name == self.name)
 
 
-SETTINGS = tuple(Setting(**{"name": one.name, **one.metadata}) for one in fields(NodeConfig))
+SETTINGS = tuple(Setting(**{"name": one.name, "is_secret": not one.repr, **one.metadata}) for one in fields(NodeConfig))

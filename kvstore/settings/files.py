@@ -5,15 +5,17 @@ from __future__ import annotations
 import codecs
 import gzip
 import json
+import os
 import re
 import tomllib
 import zlib
 from pathlib import Path
 from typing import Any
 
-from kvstore.settings.values import MARK
+from kvstore.settings.values import MARK, SECRET_BYTES_MIN, bare
 
 _GZIP = b"\x1f\x8b"
+TOKEN_CHARACTERS_MAX = 512
 
 
 def read_text(path: Path) -> str:
@@ -38,6 +40,23 @@ def read_text(path: Path) -> str:
     return text.replace("\r\n", "\n").replace("\r", "\n").replace(f"\n{MARK}", "\n").lstrip(MARK)
 
 
+def read_token(path: Path) -> str:
+    """The token that the file holds. Raises as read_text does, without a word of what it holds."""
+    token = bare(read_text(path))
+    if not re.fullmatch(f"[!-~]{{{SECRET_BYTES_MIN},{TOKEN_CHARACTERS_MAX}}}", token):
+        raise ValueError(
+            f"a token is one line of {SECRET_BYTES_MIN} to {TOKEN_CHARACTERS_MAX} ASCII characters without blanks, "
+            "such as `openssl rand -hex 32` prints"
+        )
+    return token
+
+
+def shown_path(text: str) -> str:
+    """For errors: what was given as the file of a secret, unless it may be the secret itself."""
+    is_path = os.path.exists(text) or re.fullmatch(r"(~|\.*)/[a-z.][^+=\n]*|[^\n]*\.[a-z]{1,6}", text)
+    return repr(text) if is_path or len(text) < SECRET_BYTES_MIN else "a text that may be the secret itself"
+
+
 def read_toml(path: Path) -> dict[str, Any]:
     """What the TOML file says. Raises as read_text does."""
     text = read_text(path)
@@ -46,6 +65,7 @@ def read_toml(path: Path) -> dict[str, Any]:
     except tomllib.TOMLDecodeError as error:
         number = re.search(r"\(at line (\d+)", str(error))
         line = text.split("\n")[int(number[1]) - 1] if number else text.rstrip().rpartition("\n")[2]
+        line = re.sub(r"(?i)((?:token|secret|key)[\w-]*\W+).*", r"\1...", line)
         raise ValueError(
             f'it is not TOML: {error}, in {line.strip()!r}. Texts stand in quotes, as in name = "n1"; a switch is true '
             "or false"
