@@ -1,0 +1,157 @@
+"""A cluster's own certificate authority, in a folder: ca.pem, ca-key.pem, and NAME.pem with NAME-key.pem of each.
+
+A node's certificate is good for both ends of a connection, an application's only for the one that calls: by that nodes
+tell them apart.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+import os
+import secrets
+import tempfile
+from collections.abc import Sequence
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes
+from cryptography.hazmat.primitives.asymmetric import ec, rsa
+
+from kvstore.tls import pem
+
+DAYS = 730
+"""Apple's systems refuse a server's certificate of more than 825."""
+AUTHORITY_DAYS = 3_650
+LOCAL_HOSTS = ("localhost", "127.0.0.1", "::1")
+_BACKDATED = timedelta(hours=1)
+"""A new certificate is valid at once, also on a machine whose clock is behind."""
+
+
+@dataclass(frozen=True, slots=True)
+class Issued:
+    """A certificate and its key, on disk."""
+
+    name: str
+    cert: Path
+    key: Path
+    hosts: tuple[str, ...]
+    """Empty for an application."""
+    expires: datetime
+
+
+class Authority:
+    """The authority in that folder, which is made if there is none. Raises OSError, and ValueError with advice."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        self.cert, self.key = self._files("ca")
+        self.is_new = not (self.cert.exists() or self.key.exists())
+        if self.is_new:
+            self._found()
+        try:
+            (self._certificate, *_), key = pem.read_pair(self.cert, self.key)
+        except ValueError as fault:
+            raise ValueError(
+                f"{fault}. The authority signs with both its files; a new one needs a new folder"
+            ) from None
+        if not isinstance(key, ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey):
+            raise ValueError(f"{self.key} is neither an EC nor an RSA key: make a new authority in another folder")
+        if fault_of_date := pem.out_of_date(self._certificate):
+            raise ValueError(f"the authority {self.cert} {fault_of_date}; a new one needs a new folder")
+        self._signer = key
+
+    def node(self, name: str, hosts: Sequence[str] = (), days: float = DAYS, since: datetime | None = None) -> Issued:
+        """Makes or renews a node's certificate, for `days` from now or `since`. Without hosts it keeps those it had."""
+        hosts = hosts or self.hosts_of(name) or ()
+        return self._issue(name, tuple(dict.fromkeys((name, *hosts, *LOCAL_HOSTS))), days, since)
+
+    def client(self, name: str, days: float = DAYS, since: datetime | None = None) -> Issued:
+        """Makes or renews an application's certificate."""
+        return self._issue(name, (), days, since)
+
+    def hosts_of(self, name: str) -> list[str] | None:
+        """Those in the certificate that the folder has of that name; None where it has none."""
+        try:
+            return pem.hosts_of(pem.read_certificates(self._files(name)[0])[0])
+        except ValueError:
+            return None
+
+    def _files(self, name: str) -> tuple[Path, Path]:
+        return self.folder / f"{name}.pem", self.folder / f"{name}-key.pem"
+
+    def _found(self) -> None:
+        key, now = ec.generate_private_key(ec.SECP256R1()), datetime.now(UTC)
+        name = f"kvstore authority {secrets.token_hex(4)}"  # two of one name are mistaken for each other
+        draft = _draft(name, key, now, now + timedelta(AUTHORITY_DAYS), signs=True).issuer_name(_subject(name))
+        self.folder.mkdir(parents=True, exist_ok=True)
+        self._save("ca", draft.sign(key, hashes.SHA256()), key)
+
+    def _issue(self, name: str, hosts: tuple[str, ...], days: float, since: datetime | None) -> Issued:
+        key, since = ec.generate_private_key(ec.SECP256R1()), since or datetime.now(UTC)
+        until = min(since + timedelta(days), self._certificate.not_valid_after_utc)
+        draft = (
+            _draft(name, key, since, until, signs=False)
+            .issuer_name(self._certificate.subject)
+            .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(self._signer.public_key()), False)
+            .add_extension(x509.ExtendedKeyUsage([pem.AS_SERVER, pem.AS_CLIENT] if hosts else [pem.AS_CLIENT]), False)
+        )
+        if hosts:
+            draft = draft.add_extension(x509.SubjectAlternativeName(map(_alternative_name, hosts)), False)
+        self._save(name, draft.sign(self._signer, hashes.SHA256()), key)
+        return Issued(name, *self._files(name), hosts, until)
+
+    def _save(self, name: str, certificate: x509.Certificate, key: ec.EllipticCurvePrivateKey) -> None:
+        cert_file, key_file = self._files(name)
+        with tempfile.TemporaryDirectory(prefix=".new-", dir=self.folder) as aside:
+            _write(Path(aside, "key"), pem.key_pem(key), 0o600)
+            _write(Path(aside, "cert"), pem.certificates_pem(certificate), 0o644)
+            Path(aside, "key").replace(key_file)
+            Path(aside, "cert").replace(cert_file)
+
+
+def _draft(
+    name: str, key: ec.EllipticCurvePrivateKey, since: datetime, until: datetime, *, signs: bool
+) -> x509.CertificateBuilder:
+    usage = x509.KeyUsage(
+        digital_signature=True,
+        key_cert_sign=signs,
+        crl_sign=signs,
+        content_commitment=False,
+        key_encipherment=False,
+        data_encipherment=False,
+        key_agreement=False,
+        encipher_only=False,
+        decipher_only=False,
+    )
+    return (
+        x509.CertificateBuilder()
+        .subject_name(_subject(name))
+        .public_key(key.public_key())
+        .serial_number(x509.random_serial_number())
+        .not_valid_before(since - _BACKDATED)
+        .not_valid_after(until)
+        .add_extension(x509.BasicConstraints(signs, 0 if signs else None), True)
+        .add_extension(usage, True)
+        .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), False)
+    )
+
+
+def _subject(name: str) -> x509.Name:
+    return x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, name)])
+
+
+def _alternative_name(host: str) -> x509.GeneralName:
+    try:
+        return x509.IPAddress(ipaddress.ip_address(host))
+    except ValueError:
+        return x509.DNSName(host)
+
+
+def _write(path: Path, content: bytes, mode: int) -> None:
+    with path.open("wb") as file:
+        path.chmod(mode)
+        file.write(content)
+        file.flush()
+        os.fsync(file.fileno())

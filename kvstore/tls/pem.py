@@ -1,0 +1,105 @@
+"""Certificates and keys from files as people save them: with marks, carriage returns, comments, several in one.
+
+What can't be used raises ValueError, whose text names the file and says what to do, and never shows a key.
+"""
+
+from __future__ import annotations
+
+import re
+from contextlib import suppress
+from datetime import UTC, datetime
+from pathlib import Path
+
+from cryptography import x509
+from cryptography.exceptions import UnsupportedAlgorithm
+from cryptography.hazmat.primitives import serialization
+from cryptography.hazmat.primitives.asymmetric.types import PrivateKeyTypes
+
+from kvstore.settings.files import read_text, shown_path
+
+AS_SERVER, AS_CLIENT = x509.ExtendedKeyUsageOID.SERVER_AUTH, x509.ExtendedKeyUsageOID.CLIENT_AUTH
+_BLOCK = re.compile(r"-----BEGIN ([A-Z0-9 ]+)-----.*?-----END \1-----", re.DOTALL)
+
+
+def read_certificates(path: Path) -> list[x509.Certificate]:
+    """All that the file holds; at least one."""
+    blocks = _blocks(path, "CERTIFICATE")
+    try:
+        return [x509.load_pem_x509_certificate(block) for block in blocks]
+    except (ValueError, x509.InvalidVersion):
+        raise ValueError(f"{path} holds a damaged certificate: copy it once more") from None
+
+
+def read_pair(cert: Path, key: Path) -> tuple[list[x509.Certificate], PrivateKeyTypes]:
+    """The certificate of the key, followed by the rest of its chain; and the key."""
+    chain, private = read_certificates(cert), _read_key(key)
+    own = next((one for one in chain if one.public_key() == private.public_key()), None)
+    if own is None:
+        raise ValueError(f"the key in {key} does not match the certificate in {cert}: give the two that are a pair")
+    return [own, *(one for one in chain if one is not own)], private
+
+
+def _read_key(path: Path) -> PrivateKeyTypes:
+    block = _blocks(path, "PRIVATE KEY")[0]
+    try:
+        return serialization.load_pem_private_key(block, None)
+    except TypeError:
+        raise ValueError(
+            f"the key in {path} is encrypted, and nobody is asked for its passphrase: "
+            f"`openssl pkey -in {path} -out NEW` writes it without one"
+        ) from None
+    except (ValueError, UnsupportedAlgorithm):
+        raise ValueError(f"the key in {path} is damaged, or is none for TLS: copy it once more") from None
+
+
+def _blocks(path: Path, kind: str) -> list[bytes]:
+    try:
+        text = "\n".join(line.strip() for line in read_text(path).split("\n"))
+    except OSError as error:
+        raise ValueError(f"{shown_path(str(path))} can't be read ({error.strerror})") from None
+    except ValueError:
+        raise ValueError(f"{path} is not PEM, the text with -----BEGIN: openssl converts DER and PKCS#12") from None
+    blocks = list(_BLOCK.finditer(text))
+    if len(blocks) != text.count("-----BEGIN"):
+        raise ValueError(f"{path} is cut off, an -----END line is missing: copy it once more")
+    if wanted := [block[0].encode() for block in blocks if block[1].endswith(kind)]:
+        return wanted
+    instead = f", but a {blocks[0][1].lower()}" if blocks else ""
+    raise ValueError(f"{path} holds no {kind.lower()}{instead}: give a PEM file with -----BEGIN {kind}-----")
+
+
+def certificates_pem(*certificates: x509.Certificate) -> bytes:
+    """As a file holds them."""
+    return b"".join(one.public_bytes(serialization.Encoding.PEM) for one in certificates)
+
+
+def key_pem(key: PrivateKeyTypes) -> bytes:
+    """As a file holds it."""
+    return key.private_bytes(
+        serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
+    )
+
+
+def hosts_of(certificate: x509.Certificate) -> list[str]:
+    """Its alternative names: hosts and addresses."""
+    with suppress(x509.ExtensionNotFound):
+        names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+        return [str(name.value).lower() for name in names if isinstance(name, x509.DNSName | x509.IPAddress)]
+    return []
+
+
+def may_serve(certificate: x509.Certificate, usage: x509.ObjectIdentifier) -> bool:
+    """Whether it is good AS_SERVER, or AS_CLIENT. One that does not say is good for both."""
+    with suppress(x509.ExtensionNotFound):
+        return usage in certificate.extensions.get_extension_for_class(x509.ExtendedKeyUsage).value
+    return True
+
+
+def out_of_date(certificate: x509.Certificate) -> str | None:
+    """Why it is not valid now, as the end of a sentence about it."""
+    now, begins, ends = datetime.now(UTC), certificate.not_valid_before_utc, certificate.not_valid_after_utc
+    if now > ends:
+        return f"has expired ({ends:%Y-%m-%d %H:%M} UTC): renew it"
+    if now < begins:
+        return f"is not yet valid (it is from {begins:%Y-%m-%d %H:%M} UTC on): wait, or set this machine's clock"
+    return None
