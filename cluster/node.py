@@ -71,6 +71,7 @@ from kvstore.cluster.protocol.repair_messages import (
     RaisePromise,
     RepairPartition,
 )
+from kvstore.cluster.protocol.room import TOKENS_KEY
 from kvstore.cluster.repair.amnesia.recollection import Recollection
 from kvstore.cluster.repair.anti_entropy.loop import INTERVAL_S, AntiEntropy
 from kvstore.cluster.repair.disk_watch import RESERVE_BYTES, DiskWatch
@@ -94,6 +95,7 @@ OUT_OF_TOUCH_S = 2.5 * HEARTBEAT_INTERVAL_S
 DRAIN_STEP_S = 0.01
 _OF_ONE_KEY = frozenset(get_args(ReplicaRequest))
 _OF_APPLICATIONS = frozenset({DigestRead, AcceptMany, Forward, *_OF_ONE_KEY})
+_OF_TOKENS = DigestRead([TOKENS_KEY]), Read(TOKENS_KEY, value=True), Read(TOKENS_KEY, value=False)
 _COMPARING = frozenset({CompareRoots, CompareLeaves, CompareEntries, RepairPartition})
 _FLOORS = frozenset({Gate, Confirm, Purge})
 _LOCKS = frozenset(get_args(LockRequest))
@@ -322,7 +324,7 @@ class ClusterNode:
     def on_request(self, request: Request, age_ms: int, respond: Respond, token: int) -> None:
         """Handles one request of a peer, or of this node to itself; respond(token, reply) follows."""
         kind = type(request)
-        self._pace.requests += kind in _OF_APPLICATIONS
+        self._pace.requests += kind in _OF_APPLICATIONS and request not in _OF_TOKENS
         self._handle(kind, request, age_ms, respond, token)
 
     def _handle(self, kind: type, request: Request, age_ms: int, respond: Respond, token: int) -> None:

@@ -25,7 +25,7 @@ _NEAR_MISS = 0.8  # a letter or two away from a setting's name; measured on KVST
 _PREFIX = re.compile(r"\W*(export\s+)?KVSTORE_", re.IGNORECASE)
 """What the names of variables begin with, also where a file was read with a mark, a quote or an `export`."""
 _OTHERS = re.compile(
-    r"KVSTORE_(ENDPOINTS|CA|CERT|KEY|TOKEN(_FILE)?|CONFIG|TEST_.*|(.+_)?(SERVICE_(HOST|PORT).*|PORT(_\d+_.*)?))"
+    r"KVSTORE_(ENDPOINTS|CA|CERT|KEY|TOKEN(_FILE)?|LOCK_TOKEN|CONFIG|TEST_.*|(.+_)?(SERVICE_(HOST|PORT).*|PORT(_\d+_.*)?))"
 )
 """Variables of the client, of `serve` itself, of tests, and those that Kubernetes makes for a service `kvstore`."""
 _BY_NAME = {setting.name: setting for setting in SETTINGS}

@@ -11,6 +11,7 @@ LISTING, HELD_LOCKS, BATCH, CLUSTER = "/v1/kv", "/v1/locks", "/v1/batch", "/v1/c
 PLACEMENT = "/v1/cluster/partitions"
 PLAN, COMMIT, PROGRESS = "/v1/cluster/plan", "/v1/cluster/commit", "/v1/cluster/progress"
 ABORT, RECOVER = "/v1/cluster/abort", "/v1/cluster/recover"
+TOKENS, WHOAMI = "/v1/tokens", "/v1/whoami"
 LIVE = "/livez"
 
 

@@ -58,9 +58,9 @@ class ClusterLocks:
         page: Callable[[ListRequest], Awaitable[ListOutcome]],
     ) -> None:
         self._context, self._topology, self._page = context, topology, page
-        self._registers = ReplicatedRegisters(context, primary, topology, own_slot, read)
+        self.registers = ReplicatedRegisters(context, primary, topology, own_slot, read)
         self.desk = LockDesk(context, topology, own_slot, tasks)
-        self.keeper = Keeper(self._registers, tasks)
+        self.keeper = Keeper(self.registers, tasks)
 
     def handle(self, request: LockRequest, age_ms: int, why_unfit: str | None, respond: Respond, token: int) -> None:
         """Answers another node, or this one. why_unfit: what stands against this node's proposing anything."""
@@ -110,7 +110,7 @@ class ClusterLocks:
         """The lock as it stands; without holders where nobody holds it."""
         key = lock_key(name)
         try:
-            value = await self._registers.of(key).read(timeout_s)
+            value = await self.registers.of(key).read(timeout_s)
         except NotChanged as refusal:
             return _why_not_read(refusal)
         (shown,) = await self._shown([(key, value or b"")])
@@ -172,7 +172,7 @@ class ClusterLocks:
             return _why_not_read(refusal)
 
     def _vote(self, name: str) -> Vote:
-        return Vote(self._registers.of(vote_key(name)))
+        return Vote(self.registers.of(vote_key(name)))
 
 
 def _shown(name: str, state: LockState, look: _Look | None) -> outcomes.LockShown:

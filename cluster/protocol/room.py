@@ -12,6 +12,8 @@ from kvstore.storage.record import Record
 
 REGISTER = b"\0"
 """What the key of a register begins with, and no application's."""
+TOKENS_KEY = REGISTER + b"tokens"
+"""That of the register which every node with authentication reads all the time."""
 REGISTER_BYTES_MAX = 4_096
 """A larger one is written over by one that is no larger."""
 

@@ -11,6 +11,7 @@ from typing import Any, Literal, Protocol
 
 import msgspec
 
+from kvstore.cluster.locks.register import Register
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.moving.admin import Admin
 from kvstore.cluster.protocol.repair_messages import PartitionRepaired
@@ -54,6 +55,9 @@ class Backend(Protocol):
     @property
     def admin(self) -> Admin:
         """Changes the members."""
+
+    def register(self, key: bytes) -> Register:
+        """That of one of the cluster's own keys. Raises NotChanged while this node is no member."""
 
     def begin_read(self, request: ReadRequest, on_outcome: Callable[[Any], None]) -> None:
         """on_outcome is told the FencedReadOutcome, or a fault, once, maybe before this returns."""

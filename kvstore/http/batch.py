@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 from base64 import b64decode
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import Any, Literal
 
@@ -22,8 +22,11 @@ from msgspec import UNSET, Raw, Struct, UnsetType
 from msgspec.structs import replace
 
 from kvstore import checks
+from kvstore.access.keyring import Caller
+from kvstore.access.rights import Right
 from kvstore.checks import bad
 from kvstore.cluster.levels import Level
+from kvstore.cluster.protocol.messages import KEY_BYTES_MAX
 from kvstore.cluster.requests import (
     ALWAYS,
     Condition,
@@ -219,8 +222,8 @@ log = structlog.get_logger()
 class BatchRun:
     """The operations of one batch."""
 
-    def __init__(self, service: Service, choice: Choice, request_id: str) -> None:
-        self._service, self._choice, self._request_id = service, choice, request_id
+    def __init__(self, service: Service, choice: Choice, request_id: str, caller: Caller) -> None:
+        self._service, self._choice, self._request_id, self._caller = service, choice, request_id, caller
         self._backend = service.backend
         loop = asyncio.get_running_loop()
         self._call_soon, self._clock = loop.call_soon, loop.time
@@ -250,12 +253,22 @@ class BatchRun:
             await self._all_ended
         return self._results
 
+    def deeds(self, operations: Sequence[Sent]) -> Iterator[dict[str, object]]:
+        """For the audit log: the operations, and what is known of their ends by the time that this is read."""
+        for named, result in zip(map(name_of, operations), self._results, strict=False):
+            if named.op in ("get", "put", "delete") and isinstance(named.key, str):
+                right, key = Right.READ if named.op == "get" else Right.WRITE, named.key[:KEY_BYTES_MAX]
+                yield {"method": named.op.upper(), "right": right, "key": key, "status": result.get("status")}
+
     def _sort(self, operations: Sequence[Sent]) -> None:
-        """Those that may begin at once, those that wait for others, and those that mean nothing."""
+        """Those that may begin at once, those that wait for others, and those that are refused."""
         choice, value_bytes_max, keys = self._choice, self._service.value_bytes_max, set[bytes]()
         for index, operation in enumerate(operations):
             try:
                 request = parse_operation(operation, choice, value_bytes_max)
+                if (access := self._service.access) is not None:
+                    right = Right.READ if type(request) is ReadRequest else Right.WRITE
+                    access.demand(self._caller, right, request.key, request.fence)
             except KvstoreError as refusal:
                 self._results[index] = self._refused(operation, Problem.of(refusal))
                 continue
@@ -417,7 +430,9 @@ async def post_batch(visit: Visit) -> Answer:
     operations = parse_batch(await visit.read(BATCH_BYTES_MAX))
     choose_anew(visit)
     service, choice = visit.service, visit.choice
-    results = await BatchRun(service, choice, visit.request_id).results(operations)
+    run = BatchRun(service, choice, visit.request_id, visit.caller)
+    visit.deeds = run.deeds(operations)
+    results = await run.results(operations)
     told = receipt_of_batch(service.view, choice.level)
     if any("hinted" in result for result in results):
         told += HINTED  # which of them, their own results say

@@ -109,7 +109,9 @@ STEPS: Mapping[str, type[_StepBody]] = {
 async def stage(kind: type[_StepBody], visit: Visit) -> Answer:
     """POST of one of the STEPS."""
     said = await _read(visit, kind)
-    return await _answer(visit.service.backend.admin.stage(said.step()))
+    step = said.step()
+    visit.deeds = [{"step": str(step)}]
+    return await _answer(visit.service.backend.admin.stage(step))
 
 
 async def plan(visit: Visit) -> Answer:

@@ -24,7 +24,7 @@ from aiohttp import hdrs, web
 
 from kvstore.cluster.tasks import safely
 from kvstore.http.answers import Answer, StraightHead
-from kvstore.http.dispatch import Dispatcher
+from kvstore.http.dispatch import Client, Dispatcher
 from kvstore.http.guard import HEADERS_MAX, LINE_BYTES_MAX, reason
 from kvstore.http.known_heads import KnownHeads
 
@@ -134,8 +134,7 @@ class Connection(web.RequestHandler):
         """The transport, which aiohttp forgets when it closes it, though there may be something left to write."""
         self.client: WaitingClient | None = None
         """Whoever waits at the other end, to be told of the connection's end."""
-        self.turns: dict[bytes, int] = {}
-        """See Visit."""
+        self.other_end = Client()
         self.is_answering = False
         """Whether the lane has a request, or an answer that its client has not read."""
         self.lane_head: StraightHead | None = None
@@ -178,6 +177,9 @@ class Connection(web.RequestHandler):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """The socket is open."""
         self.wire = cast(asyncio.Transport, transport)
+        self.other_end.address = (transport.get_extra_info("peername") or ("",))[0]
+        subject = (transport.get_extra_info("peercert") or {}).get("subject", ())
+        self.other_end.certificate = dict(pair for part in subject for pair in part).get("commonName", "")
         super().connection_made(transport)
         self.quiet_timer = asyncio.get_running_loop().call_later(FIRST_REQUEST_S, self.close_if_quiet)
 
@@ -200,7 +202,7 @@ class Connection(web.RequestHandler):
                 if request is not None:
                     self.is_answering = True
                     self.lane_head = request[0]
-                    self.listener.answers.begin(*request, self.turns, self.answered)
+                    self.listener.answers.begin(*request, self.other_end, self.answered)
                     return
             self.note_given(data)
         super().data_received(data)
@@ -410,7 +412,7 @@ class HttpListener(web.Server):
         connection = cast(Connection, request.protocol)
         connection.begun(request)
         await connection.turn()
-        return await self.answers.answer(request, connection.turns)
+        return await self.answers.answer(request, connection.other_end)
 
 
 def _size(data: bytes, request: web.BaseRequest) -> int | None:

@@ -10,17 +10,23 @@ from __future__ import annotations
 import asyncio
 import re
 import secrets
-from collections.abc import Awaitable, Callable, Collection, Mapping
-from dataclasses import dataclass
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
+from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, NamedTuple, TypeVar, cast
 
 import structlog
 from aiohttp import web
 from multidict import CIMultiDictProxy, istr
 
+from kvstore.access.attempts import Attempts
+from kvstore.access.audit import AuditLog
+from kvstore.access.keyring import ANYBODY, NOBODY
+from kvstore.access.tokens import without_secrets
 from kvstore.cluster.locks.locks import ClusterLocks
 from kvstore.cluster.pressure.admission import FEW, Admission
 from kvstore.errors import KvstoreError
+from kvstore.http.access import Access, Need, ReadTokensFirst, WrongToken
 from kvstore.http.answers import (
     Answer,
     Head,
@@ -32,6 +38,7 @@ from kvstore.http.answers import (
     receipt_of_refusal,
     render,
 )
+from kvstore.http.audit import lines_of
 from kvstore.http.backend import Backend, ClusterView
 from kvstore.http.bodies import Bodies
 from kvstore.http.guard import Guard, in_origin_form, problem_of_noise, request_line
@@ -73,6 +80,22 @@ class Service:
     value_bytes_max: int
     wall_ms: Callable[[], int]
     """Unix time in milliseconds, for Date, and for the age of weak reads."""
+    scheme: str
+    """http or https."""
+    access: Access | None
+    """None: authentication is off."""
+    audit: AuditLog | None
+
+
+@dataclass(slots=True)
+class Client:
+    """Who is at the other end of a connection."""
+
+    address: str = ""
+    certificate: str = ""
+    """The name in the one that he has shown."""
+    turns: dict[bytes, int] = field(default_factory=dict)
+    """Of the keys at which another wrote before he did, what he was told for his next try."""
 
 
 # -- routes ------------------------------------------------------------------------------------------------------------
@@ -86,6 +109,8 @@ class Route:
 
     serve: Callable[[Visit], Awaitable[Answer | None]]
     """None: the answer follows by Visit.tell() or respond()."""
+    needs: Need
+    """Of who asks, where authentication is on; see access.py."""
     kind: str
     """Among which requests it counts when there is too much to do; see overload.py."""
     parameters: Parameters
@@ -128,6 +153,9 @@ class Dispatcher:
         self.service, self._guard, self._routes, self._log_requests = service, guard, routes, log_requests
         self._view, self._metrics, self._wall_ms = service.view, service.metrics, service.wall_ms
         self._overload, self.bodies = service.overload, service.bodies
+        self._access, self._audit, self._attempts = service.access, service.audit, Attempts()
+        self.stranger = ANYBODY if service.access is None else NOBODY
+        """Who asks, as long as no token has said more."""
         self.clock = asyncio.get_running_loop().time
         self._id_prefix = secrets.token_hex(4)
         self._ids = 0
@@ -142,8 +170,8 @@ class Dispatcher:
 
     def enter(self, visit: Visit, request: Head) -> Route:
         """What every request has to pass, whichever way it came, in this order: the guard (framing, host, origin), a
-        route that is there, a method that it has, room for one more of its kind, headers, a name and parameters that
-        the route can do with, and time enough for them. Raises Problem or TooMuch.
+        route that is there, a method that it has, the right that it needs, room for one more of its kind, headers, a
+        name and parameters that the route can do with, and time enough. Raises Problem, TooMuch or ReadTokensFirst.
         """
         self._guard.check(request)
         path, _, query = request.raw_path.partition("?")
@@ -151,8 +179,11 @@ class Dispatcher:
         route = by_method.get(request.method)
         if route is None:
             raise _wrong_method(request.method, by_method) if by_method else _nothing_there()
+        visit.query = query
+        if self._access is not None:
+            self._access.check(visit, route, name)
         admission = visit.admission = self._overload.let_in(route.kind, self.in_flight, visit.started_s)
-        visit.route, visit.query = route, query
+        visit.route = route
         if route.check is not None:
             route.check(request.headers)
         if route.name_of is not None:
@@ -164,31 +195,32 @@ class Dispatcher:
             visit.level = choice.level
         return route
 
-    def begin(
-        self, head: StraightHead, body: bytes, turns: dict[bytes, int], on_answer: Callable[[Answer], None]
-    ) -> None:
-        """Answers a plain request for a key that is all here; on_answer follows once, maybe before this returns.
-
-        turns: see Visit.
-        """
+    def begin(self, head: StraightHead, body: bytes, client: Client, on_answer: Callable[[Answer], None]) -> None:
+        """Answers a plain request for a key that is all here; on_answer follows once, maybe before this returns."""
         refused = head.parsed.get(head.method)
         if refused is not None and self._refuse_again(refused, head, on_answer):
             return
-        visit = Visit(self, head, head.parsed, turns, on_answer)
+        self._begin(Visit(self, head, head.parsed, client, on_answer), body)
+
+    def _begin(self, visit: Visit, body: bytes, reading: asyncio.Future[bool] | None = None) -> None:
+        if reading is not None:
+            visit.has_read_tokens = reading.result()
         try:
-            route = self.enter(visit, head)
+            route = self.enter(visit, visit.head)
             assert route.begin is not None  # of what the lane takes, all have it
             visit.begin()
             route.begin(visit, body)
-        except TooMuch as refusal:
-            self._refuse(refusal, visit)
+        except ReadTokensFirst as first:
+            first.reading.add_done_callback(partial(self._begin, visit, body))
         except Exception as fault:
-            visit.tell(visit.failed(fault))
+            self._turn_away(visit, fault)
 
-    async def answer(self, request: web.BaseRequest, turns: dict[bytes, int]) -> Answer:
-        """The answer to any request; never raises for what a client sent. turns: see Visit."""
+    async def answer(self, request: web.BaseRequest, client: Client) -> Answer:
+        """The answer to any request; never raises for what a client sent."""
         answered: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
-        visit = Visit(self, request, {}, turns, lambda answer: None if answered.done() else answered.set_result(answer))
+        visit = Visit(
+            self, request, {}, client, lambda answer: None if answered.done() else answered.set_result(answer)
+        )
         try:
             await self._serve(visit, request)
             answer = await answered
@@ -201,19 +233,37 @@ class Dispatcher:
 
     async def _serve(self, visit: Visit, request: web.BaseRequest) -> None:
         try:
-            visit.head = request = in_origin_form(request)
+            visit.head = request = in_origin_form(request, self.service.scheme)
             route = self.enter(visit, request)
             if request.content.is_eof():
                 visit.begin()
             answer = await route.serve(visit)
             if answer is not None:
                 visit.tell(answer)
-        except TooMuch as refusal:
-            self._refuse(refusal, visit)
+        except ReadTokensFirst as first:
+            visit.has_read_tokens = await first.reading
+            await self._serve(visit, request)
         except Exception as fault:
             if isinstance(fault, ConnectionError) and request.transport is None:
                 raise  # the client has gone; any other broken connection is a fault of ours
+            self._turn_away(visit, fault)
+
+    def _turn_away(self, visit: Visit, fault: Exception) -> None:
+        if isinstance(fault, TooMuch):
+            self._refuse(fault, visit)
+        elif isinstance(fault, WrongToken):
+            self._slow_down(visit, fault)
+        else:
             visit.tell(visit.failed(fault))
+
+    def _slow_down(self, visit: Visit, refusal: WrongToken) -> None:
+        address = visit.client.address
+        delay_s = self._attempts.failed(address, self.clock())
+        if delay_s:
+            asyncio.get_running_loop().call_later(delay_s, self._attempts.answered, address)
+            self._hold(visit, visit.failed(refusal), delay_s)
+        else:
+            visit.tell(visit.failed(refusal.one_too_many() if delay_s is None else refusal))
 
     # -- where there is too much to do -------------------------------------------------------------------------------
 
@@ -227,13 +277,16 @@ class Dispatcher:
         if hold_s and query:
             hold_s = min(hold_s, HELD_SHARE * timeout_named(query))
         if hold_s and visit.is_all_here:  # a body that is still coming would lie in memory meanwhile
-            self._overload.holding.held += 1
-            visit.has_waited = True
-            asyncio.get_running_loop().call_later(hold_s, self._answer_held, visit, answer)
+            self._hold(visit, answer, hold_s)
             return
         visit.tell(answer)
         if isinstance(head, StraightHead):
             self._remember(refusal, answer, visit, head)
+
+    def _hold(self, visit: Visit, answer: Answer, hold_s: float) -> None:
+        self._overload.holding.held += 1
+        visit.has_waited = True
+        asyncio.get_running_loop().call_later(hold_s, self._answer_held, visit, answer)
 
     def _answer_held(self, visit: Visit, answer: Answer) -> None:
         self._overload.holding.held -= 1
@@ -242,7 +295,8 @@ class Dispatcher:
     def _remember(self, refusal: TooMuch, answer: Answer, visit: Visit, head: StraightHead) -> None:
         """Of refusals there are the most when there is least time for them. Who has sent these very lines is told the
         same for a moment, while those of his kind are too many."""
-        if refusal.admission is None or self.draining or self._log_requests or REQUEST_ID in head.headers:
+        is_noted = self._log_requests or self._audit is not None
+        if refusal.admission is None or self.draining or is_noted or REQUEST_ID in head.headers:
             return
         parts = answer.wire(head).split(visit.request_id.encode())
         head.parsed[head.method] = _Refused(refusal.admission, parts, visit.started_s + SAME_S)
@@ -284,6 +338,8 @@ class Dispatcher:
         self.bodies.bytes_in_flight -= visit.body_bytes
         if self.draining and not self.in_flight:
             self._idle.set()
+        if self._audit is not None:
+            self._audit.write(lines_of(visit, self._routes, None if answer is None else answer.status))
         if answer is None:
             return
         head = visit.head
@@ -334,29 +390,30 @@ class Visit:
     """One request while it is under way, and among those of its kind: from when all of it is here, for a slow client is
     nobody's load."""
 
-    __slots__ = ("_began_s", "_dispatcher", "_on_answer", "admission", "body_bytes", "choice", "has_waited", "head",
-                 "level", "name", "parsed", "query", "request_id", "route", "started_s", "turns")  # fmt: skip
+    __slots__ = ("_began_s", "_dispatcher", "_on_answer", "admission", "body_bytes", "caller", "choice", "client",
+                 "deeds", "has_read_tokens", "has_waited", "head", "level", "name", "parsed", "query", "request_id",
+                 "route", "started_s")  # fmt: skip
 
     name: Any
     """The key or name in the path; see Route.name_of."""
     choice: Choice
     """What the query chose."""
-    query: str
 
     def __init__(
         self,
         dispatcher: Dispatcher,
         head: Head,
         parsed: dict[Any, Any],
-        turns: dict[bytes, int],
+        client: Client,
         on_answer: Callable[[Answer], None],
     ) -> None:
-        """parsed: what was made of these headers before; see StraightHead.
-
-        turns: of the keys at which another wrote before this client did, what it was told for its next try; its
-        connection's.
-        """
-        self._dispatcher, self.head, self.parsed, self.turns = dispatcher, head, parsed, turns
+        """parsed: what was made of these headers before; see StraightHead."""
+        self._dispatcher, self.head, self.parsed, self.client = dispatcher, head, parsed, client
+        self.caller, self.query = dispatcher.stranger, ""
+        self.has_read_tokens: bool | None = None
+        """Whether the reading of the tokens succeeded for which it has waited."""
+        self.deeds: Iterable[dict[str, object]] = ()
+        """For the audit log: what its body asked for."""
         self._on_answer: Callable[[Answer], None] | None = on_answer
         self.route: Route | None = None
         """Once it was let in."""
@@ -388,6 +445,11 @@ class Visit:
         """Whether all of it has come."""
         return isinstance(self.head, StraightHead) or self.request.content.is_eof()
 
+    def confirm_caller(self) -> None:
+        """After a wait, in which his token may have been revoked. Raises Problem."""
+        if (access := self.service.access) is not None:
+            access.identify(self)
+
     # -- its body ----------------------------------------------------------------------------------------------------
 
     async def read(self, limit: int) -> bytes:
@@ -395,6 +457,7 @@ class Visit:
         body = await self._dispatcher.bodies.read(self.request, limit)
         self.body_bytes = len(body)
         if self._began_s is None:
+            self.confirm_caller()
             self.begin()
         return body
 
@@ -474,5 +537,5 @@ def _wrong_method(method: str, known: Collection[str]) -> Problem:
 
 
 def _shown(request: Head) -> str:
-    path = request.raw_path.partition("?")[0]
+    path = without_secrets(request.raw_path.partition("?")[0])
     return escape_key(path.encode("utf-8", "surrogateescape")[:SHOWN_PATH_CHARACTERS_MAX])

@@ -28,11 +28,13 @@ REMEMBERED_MAX = 1_024
 class Guard:
     """Refuses what is not for this cluster."""
 
-    def __init__(self, own: Iterable[str], allowed: Iterable[str], members: Callable[[], Iterable[str]]) -> None:
+    def __init__(
+        self, own: Iterable[str], allowed: Iterable[str], members: Callable[[], Iterable[str]], scheme: str = "http"
+    ) -> None:
         """own: hosts that this node is known under; allowed: those that its owner named; members: theirs, now."""
         self._allowed = frozenset(host.lower() for host in allowed)
         self._own = self._allowed | {host.lower() for host in own}
-        self._members = members
+        self._members, self._scheme = members, scheme
         self._good: set[str] = set()
 
     def check(self, request: Head) -> None:
@@ -72,19 +74,19 @@ class Guard:
     def _check_origin(self, origins: list[str], host: str) -> None:
         for origin in origins:
             scheme, _, authority = origin.lower().partition("://")
-            same = scheme == "http" and authority == host.lower()
+            same = scheme == self._scheme and authority == host.lower()
             if not same and not (scheme in ("http", "https") and host_name(authority) in self._allowed):
                 raise Problem("forbidden", f"Pages of {origin!a:.80} may not use this store; see --allowed-hosts.")
 
 
-def in_origin_form(request: BaseRequest) -> BaseRequest:
+def in_origin_form(request: BaseRequest, own_scheme: str) -> BaseRequest:
     """The request with the path as its target, where it came with a whole URL; that one's host then is the one that is
     asked for. Raises Problem."""
     target = request.raw_path
     if target.startswith("/") or (target, request.method) == ("*", hdrs.METH_OPTIONS):
         return request
     scheme, _, rest = target.partition("://")
-    if scheme.lower() != "http":
+    if scheme.lower() not in ("http", own_scheme):
         raise Problem("bad-request", "The request line must have a path, such as /v1/kv/name.", close=True)
     host = re.split("[/?#]", rest, maxsplit=1)[0]
     path = rest[len(host) :]

@@ -7,6 +7,7 @@ from typing import NamedTuple
 import msgspec
 from msgspec.structs import replace
 
+from kvstore.access.rights import Right
 from kvstore.cluster.levels import Level
 from kvstore.cluster.requests import (
     Condition,
@@ -22,6 +23,7 @@ from kvstore.cluster.requests import (
     WriteRequest,
     Written,
 )
+from kvstore.http.access import Page, page_within
 from kvstore.http.answers import (
     HINTED,
     JSON,
@@ -154,7 +156,7 @@ class KeyValue:
         condition, narrower, fence, content_type, turn = asked
         level, needed, timeout_s = choice.level, choice.writes_needed, choice.timeout_s
         if condition.kind:
-            own = visit.turns.pop(visit.name, 0)
+            own = visit.client.turns.pop(visit.name, 0)
             turn = own if turn is None else turn
         wanted = WriteRequest(
             visit.name, value, content_type, level, needed, timeout_s, condition, choice.ttl_ms, fence, turn or 0
@@ -176,9 +178,9 @@ class KeyValue:
             if isinstance(outcome, Overloaded) and not wanted.condition.kind:
                 self._service.overload.hot_keys.told(wanted.key, outcome.retry_after_s, wanted.timeout_s)
             if isinstance(outcome, Conflict) and outcome.turn:
-                if len(visit.turns) >= TURNS_MAX:
-                    visit.turns.clear()
-                visit.turns[wanted.key] = outcome.turn
+                if len(visit.client.turns) >= TURNS_MAX:
+                    visit.client.turns.clear()
+                visit.client.turns[wanted.key] = outcome.turn
                 visit.has_waited = True
                 problem.fields = {**problem.fields, "turn": outcome.turn}
             raise problem
@@ -256,24 +258,24 @@ Item = dict[str, str | int | float]
 async def list_keys(visit: Visit) -> Answer:
     """GET and HEAD."""
     service, choice = visit.service, visit.choice
-    after = choice.after.encode() or None
-    wanted = ListRequest(
-        choice.prefix.encode(),
-        after,
-        choice.limit,
-        choice.values,
-        choice.level,
-        choice.reads_needed,
-        choice.timeout_s,
-    )
-    outcome = await service.backend.list(wanted)
-    if not isinstance(outcome, Listed):
-        raise key_problem(service.view, wanted, outcome)
-    told = receipt(service.view, wanted.level, wanted.needed, outcome.acks, outcome.replicas)
+    level, needed, after = choice.level, choice.reads_needed, choice.after.encode()
+    told = ""
+
+    async def fetch(prefix: bytes, limit: int) -> Page[ScanEntry]:
+        nonlocal told
+        wanted = ListRequest(prefix, after or None, limit, choice.values, level, needed, choice.timeout_s)
+        outcome = await service.backend.list(wanted)
+        if not isinstance(outcome, Listed):
+            raise key_problem(service.view, wanted, outcome)
+        told = receipt(service.view, level, needed, outcome.acks, outcome.replicas)
+        return [(entry.key, entry) for entry in outcome.entries], outcome.next_after
+
+    readable = visit.caller.rights.within(Right.READ, choice.prefix.encode())
+    entries, following = await page_within(readable, after, choice.limit, fetch)
     now_ms = service.wall_ms()
-    page: dict[str, list[Item] | str] = {"keys": [_item(entry, wanted.values, now_ms) for entry in outcome.entries]}
-    if outcome.next_after is not None:
-        page["next"] = outcome.next_after.decode()
+    page: dict[str, list[Item] | str] = {"keys": [_item(entry, choice.values, now_ms) for _, entry in entries]}
+    if following is not None:
+        page["next"] = following.decode()
     return json_answer(page, headers=f"KV-Receipt: {told}\r\n")
 
 

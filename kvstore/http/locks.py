@@ -14,12 +14,14 @@ from typing import Any
 
 from msgspec import Raw
 
+from kvstore.access.rights import Right
 from kvstore.cluster.locks import outcomes
 from kvstore.cluster.locks.lock_state import Wish, token_digest
 from kvstore.cluster.locks.vote import Decision, Voted
 from kvstore.durations import duration_text
 from kvstore.errors import KvstoreError
 from kvstore.http import bodies
+from kvstore.http.access import Page, page_within
 from kvstore.http.answers import Answer, Problem, json_answer, problem_of
 from kvstore.http.connection import WaitingClient, waiting_client
 from kvstore.http.dispatch import Visit
@@ -85,10 +87,14 @@ class Leases:
         visit.has_waited = asked.wait_s > 0
         with waiting_client(visit.request, visit.has_waited) as client:
             outcome = await self._acquire(visit, wish, asked.wait_s, client)
-            if not client.is_here:  # nobody will hear of this grant, so it is not left to run out
+            try:
+                if not client.is_here:
+                    raise ConnectionResetError("the client has gone")
+                visit.confirm_caller()
+            except (ConnectionResetError, Problem):  # nobody will hear of this grant, so it is not left to run out
                 if isinstance(outcome, outcomes.LockGranted):
                     await visit.service.locks.release(visit.name, wish.token, visit.choice.timeout_s)
-                raise ConnectionResetError("the client has gone")
+                raise
         # From here to the socket nothing else is awaited.
         if isinstance(outcome, outcomes.LockBusy):
             raise _held(outcome, wish.permits)
@@ -129,13 +135,17 @@ class Leases:
     async def list_held(self, visit: Visit) -> Answer:
         """GET and HEAD of all."""
         choice = visit.choice
-        outcome = await visit.service.locks.list_held(
-            choice.prefix, choice.after or None, choice.limit, choice.timeout_s
-        )
-        if not isinstance(outcome, outcomes.LocksListed):
-            raise problem_of(outcome, "read")
-        page: Members = {"locks": [self.shown(lock) for lock in outcome.locks]}
-        return json_answer(page if outcome.next_after is None else page | {"next": outcome.next_after})
+
+        async def fetch(prefix: bytes, limit: int) -> Page[outcomes.LockShown]:
+            held = await visit.service.locks.list_held(prefix.decode(), choice.after or None, limit, choice.timeout_s)
+            if not isinstance(held, outcomes.LocksListed):
+                raise problem_of(held, "read")
+            return [(lock.name.encode(), lock) for lock in held.locks], (held.next_after or "").encode() or None
+
+        visible = visit.caller.rights.within(Right.LOCK, choice.prefix.encode())
+        locks, following = await page_within(visible, choice.after.encode(), choice.limit, fetch)
+        page: Members = {"locks": [self.shown(lock) for _, lock in locks]}
+        return json_answer(page if following is None else page | {"next": following.decode()})
 
     def _granted(self, name: str, grant: outcomes.LockGranted, **token: str) -> Members:
         permits = {"permits": grant.permits} if grant.permits > 1 else {}

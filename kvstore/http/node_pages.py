@@ -7,6 +7,7 @@ from typing import Any
 
 from msgspec.structs import asdict
 
+from kvstore.http.access import UNCONFIRMED
 from kvstore.http.answers import Answer, Problem, json_answer
 from kvstore.http.backend import ClusterView, Unreachable
 from kvstore.http.dispatch import Visit
@@ -22,8 +23,10 @@ async def live(visit: Visit) -> Answer:
 
 async def ready(visit: Visit) -> Answer:
     """GET /readyz: 503 with reasons while requests had better go elsewhere."""
-    draining = ("the node is stopping",) if visit.service.overload.waiters.is_stopping else ()
-    return _report("ready", (*draining, *visit.service.view.unready()))
+    service, access = visit.service, visit.service.access
+    draining = ("the node is stopping",) if service.overload.waiters.is_stopping else ()
+    unconfirmed = () if access is None or access.keyring.is_fresh(service.wall_ms()) else (UNCONFIRMED,)
+    return _report("ready", (*draining, *service.view.unready(), *unconfirmed))
 
 
 async def measure(visit: Visit) -> Answer:
@@ -50,6 +53,7 @@ async def overview(visit: Visit) -> Answer:
             ],
             "placement": view.topology.placement,
             "moving": view.topology.moving,
+            "authentication": visit.service.access is not None,
             "convergence": view.convergence,
         }
     )

@@ -173,6 +173,7 @@ def parameter_set(level: Level) -> Mapping[str, Parameters]:
         "vote": Parameters("a vote", ("timeout",), level),
         "election": Parameters("an election", ("timeout",), level),
         "locks": Parameters("a list of locks", (*page, "timeout"), level, limit=LIST_LIMIT_MAX),
+        "token": Parameters("a token", ("timeout",), level),
         "none": Parameters("this route", (), level),
     }
 

@@ -54,7 +54,7 @@ class Reference:
         request, document = visit.head, self._described()
         accept = ",".join(request.headers.getall(hdrs.ACCEPT, ()))
         if "text/html" in accept.lower() and accepts(accept, "text/html"):
-            own_url = f"http://{escape(request.headers.get('Host', ''))}"
+            own_url = f"{self._service.scheme}://{escape(request.headers.get('Host', ''))}"
             page = self._page([*reference(document)]).replace(EXAMPLE_URL, own_url)
             headers = f"Content-Type: text/html; charset=utf-8\r\nContent-Security-Policy: {POLICY}\r\n"
         elif "text/markdown" in accept.lower() and accepts(accept, "text/markdown"):
@@ -103,7 +103,7 @@ class Reference:
 
 
 def _link(name: str, address: str | None) -> str:
-    return f'<a href="http://{escape(address)}/">{escape(name)}</a>' if address else escape(name)
+    return f'<a href="//{escape(address)}/">{escape(name)}</a>' if address else escape(name)
 
 
 # -- for programs ------------------------------------------------------------------------------------------------------
@@ -263,7 +263,7 @@ def _fields(document: Node, schema: Node, prefix: str = "") -> Iterator[tuple[st
         return
     described = document["components"]["schemas"][schema["$ref"].rpartition("/")[2]]
     for name, field in described["properties"].items():
-        if field.get("type") == "array":
+        if field.get("type") == "array" and "anyOf" in field["items"]:
             yield from _fields(document, field["items"]["anyOf"][0], f"{prefix}{name}[].")
         else:
             yield prefix + name, _told(field, name in described["required"])

@@ -1,10 +1,12 @@
-"""What is served: where each method of a path leads, and among which requests it counts where there is too much."""
+"""What is served: where each method of a path leads, what it needs of who asks, and among which requests it counts."""
 
 from __future__ import annotations
 
 from functools import partial
 
-from kvstore.http import changes, locks, node_pages
+from kvstore.access.rights import Right
+from kvstore.http import changes, locks, node_pages, tokens
+from kvstore.http.access import For, Need
 from kvstore.http.answers import Answer
 from kvstore.http.batch import post_batch
 from kvstore.http.bodies import Headers, refuse_encoding, require_acceptable, require_json
@@ -28,11 +30,17 @@ from kvstore.paths import (
     PLAN,
     PROGRESS,
     RECOVER,
+    TOKENS,
     VOTES,
+    WHOAMI,
 )
 
 NODE = "node"
 """The kind of pages about the node and its cluster: there are few of them."""
+READ, WRITE, LOCK = (Need(right, For.NAME) for right in (Right.READ, Right.WRITE, Right.LOCK))
+READ_SOME, LOCK_SOME, ADMIN_SOME = (Need(right, For.PREFIX) for right in (Right.READ, Right.LOCK, Right.ADMIN))
+READ_KEY, ADMIN = Need(Right.READ, For.KEY), Need(Right.ADMIN, For.EVERYTHING)
+EACH, TOKEN, HEALTH, METRICS = (Need(None, scope) for scope in (For.EACH, For.NOTHING, For.HEALTH, For.METRICS))
 
 
 def routes(service: Service) -> Routes:
@@ -43,17 +51,18 @@ def routes(service: Service) -> Routes:
     def of_name(
         operation: str, serve: Serve, parameters: Parameters, check: Check = answerable, kind: str = "lock"
     ) -> Route:
-        return Route(counted(metrics, operation, serve), kind, parameters, decode_name, check)
+        return Route(counted(metrics, operation, serve), LOCK, kind, parameters, decode_name, check)
 
     def of_members(serve: Serve) -> Route:
-        return Route(serve, NODE, nothing, check=unencoded)
+        return Route(serve, ADMIN, NODE, nothing, check=unencoded)
 
+    list_held = counted(metrics, "list", locks.LOCKS.list_held)
     table = Routes(
         named={
             KEYS: {
-                **readable(Route(kv.get, "read", known["read"], decode_key, begin=kv.begin_get)),
-                "PUT": Route(kv.put, "write", known["put"], decode_key, begin=kv.begin_put),
-                "DELETE": Route(kv.delete, "write", known["delete"], decode_key),
+                **readable(Route(kv.get, READ, "read", known["read"], decode_key, begin=kv.begin_get)),
+                "PUT": Route(kv.put, WRITE, "write", known["put"], decode_key, begin=kv.begin_put),
+                "DELETE": Route(kv.delete, WRITE, "write", known["delete"], decode_key),
             },
             LOCKS: {
                 **readable(of_name("show", locks.LOCKS.show, known["lock"])),
@@ -71,17 +80,16 @@ def routes(service: Service) -> Routes:
                 "PUT": of_name("renew-term", locks.ELECTIONS.renew, known["election"], sendable, VITAL),
                 "DELETE": of_name("resign", locks.ELECTIONS.release, known["election"], kind=VITAL),
             },
+            f"{TOKENS}/": {"DELETE": Route(tokens.revoke, ADMIN_SOME, VITAL, known["token"], decode_name, answerable)},
         },
         pages={
-            LISTING: readable(Route(list_keys, "page", known["listing"], check=answerable)),
-            HELD_LOCKS: readable(
-                Route(counted(metrics, "list", locks.LOCKS.list_held), "lock", known["locks"], check=answerable)
-            ),
-            BATCH: {"POST": Route(post_batch, "batch", known["batch"], check=sendable)},
-            "/v1/repair": {"POST": Route(node_pages.repair, NODE, known["repair"], check=accepts_json)},
-            CLUSTER: readable(Route(node_pages.overview, NODE, nothing, check=accepts_json)),
+            LISTING: readable(Route(list_keys, READ_SOME, "page", known["listing"], check=answerable)),
+            HELD_LOCKS: readable(Route(list_held, LOCK_SOME, "lock", known["locks"], check=answerable)),
+            BATCH: {"POST": Route(post_batch, EACH, "batch", known["batch"], check=sendable)},
+            "/v1/repair": {"POST": Route(node_pages.repair, ADMIN, NODE, known["repair"], check=accepts_json)},
+            CLUSTER: readable(Route(node_pages.overview, TOKEN, NODE, nothing, check=accepts_json)),
             f"{CLUSTER}/partitions": readable(
-                Route(node_pages.placement, NODE, known["placement"], check=accepts_json)
+                Route(node_pages.placement, READ_KEY, NODE, known["placement"], check=accepts_json)
             ),
             **{
                 f"{CLUSTER}/{name}": {"POST": of_members(partial(changes.stage, kind))}
@@ -92,12 +100,17 @@ def routes(service: Service) -> Routes:
             PROGRESS: readable(of_members(changes.progress)),
             ABORT: {"POST": of_members(changes.abort)},
             RECOVER: {"POST": of_members(changes.recover)},
-            "/livez": readable(Route(node_pages.live, VITAL, nothing)),
-            "/readyz": readable(Route(node_pages.ready, VITAL, nothing)),
-            "/metrics": readable(Route(node_pages.measure, VITAL, nothing)),
-            "/": readable(Route(reference.home, NODE, nothing)),
-            "/openapi.json": readable(Route(reference.openapi, NODE, nothing)),
-            "*": {"OPTIONS": Route(_options, NODE, nothing)},
+            TOKENS: {
+                **readable(Route(tokens.list_all, ADMIN_SOME, NODE, known["token"], check=answerable)),
+                "POST": Route(tokens.create, ADMIN_SOME, NODE, known["token"], check=sendable),
+            },
+            WHOAMI: readable(Route(tokens.whoami, TOKEN, NODE, nothing, check=answerable)),
+            "/livez": readable(Route(node_pages.live, HEALTH, VITAL, nothing)),
+            "/readyz": readable(Route(node_pages.ready, HEALTH, VITAL, nothing)),
+            "/metrics": readable(Route(node_pages.measure, METRICS, VITAL, nothing)),
+            "/": readable(Route(reference.home, TOKEN, NODE, nothing)),
+            "/openapi.json": readable(Route(reference.openapi, TOKEN, NODE, nothing)),
+            "*": {"OPTIONS": Route(_options, TOKEN, NODE, nothing)},
         },
     )
     reference.served = {

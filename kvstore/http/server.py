@@ -12,8 +12,13 @@ from collections.abc import Callable, Iterator, Mapping
 import structlog
 from aiohttp.http_parser import HttpRequestParser, HttpRequestParserPy
 
+from kvstore.access.audit import AuditLog
+from kvstore.access.keyring import Keyring
 from kvstore.cluster.locks.locks import ClusterLocks
+from kvstore.cluster.protocol.room import TOKENS_KEY
+from kvstore.cluster.tasks import Tasks
 from kvstore.config import Address, NodeConfig
+from kvstore.http.access import Access
 from kvstore.http.backend import Backend, ClusterView
 from kvstore.http.bodies import Bodies
 from kvstore.http.connection import HttpListener
@@ -67,15 +72,22 @@ class HttpServer:
         wall_ms: Callable[[], int],
         body_timeout_s: float = BODY_S,
     ) -> None:
-        """wall_ms: Unix time in milliseconds, for dates and ages only."""
+        """wall_ms: Unix time in milliseconds, for dates, ages and expiry. Raises OSError of the audit log."""
         self._config = config
         connections = connections_max(config.connections_max)
         bodies = Bodies(config.body_bytes_in_flight_max, body_timeout_s)
         overload = Overload(config.requests_in_flight_max, connections, bodies, lambda: self._listener.opened)
         known, value_bytes_max = parameter_set(config.consistency), config.value_bytes_max
-        self.service = Service(backend, locks, view, bodies, overload, metrics, known, value_bytes_max, wall_ms)
+        access, audit = None, AuditLog(config.audit_log) if config.audit_log else None
+        if config.root_token_file is not None:
+            keyring = Keyring(config.root_token_file, lambda: backend.register(TOKENS_KEY), wall_ms)
+            access = Access(config, keyring, wall_ms)
+        self._tasks, scheme = Tasks(), "https" if config.tls_cert else "http"
+        self.service = Service(
+            backend, locks, view, bodies, overload, metrics, known, value_bytes_max, wall_ms, scheme, access, audit
+        )
         own_hosts = [config.http.host, *(member.host for member in config.members)]
-        guard = Guard(own_hosts, config.allowed_hosts, self._member_hosts)
+        guard = Guard(own_hosts, config.allowed_hosts, self._member_hosts, scheme)
         self._dispatcher = Dispatcher(self.service, guard, routes(self.service), config.log_level == "debug")
         self._listener = HttpListener(self._dispatcher, connections)
         self._entrance: Entrance | None = None
@@ -93,6 +105,8 @@ class HttpServer:
             raise RuntimeError("aiohttp's C parser is missing: the one in Python reads malformed requests differently")
         self._entrance = await Entrance.open(self._listener, self._config.http.host, self._config.http.port)
         self.service.overload.lag.start()
+        if self.service.access is not None:
+            self._tasks.spawn(self.service.access.keyring.run(), "read the tokens")
         self._register()
         log.info("http listens", address=str(self.address))
 
@@ -131,6 +145,9 @@ class HttpServer:
         except TimeoutError:
             log.warning("http stops with requests under way", requests=self._dispatcher.in_flight)
         await self._listener.shutdown(CLOSE_S)
+        await self._tasks.cancel_all()
+        if self.service.audit is not None:
+            self.service.audit.close()
 
     def _member_hosts(self) -> Iterator[str]:
         for member in self.service.view.members:
@@ -160,6 +177,13 @@ class HttpServer:
         metrics.counter(
             "kvstore_http_connections_refused", "HTTP connections closed to make room", lambda: listener.refused
         )
+        metrics.counter("kvstore_auth_failures", "Requests refused for their token", self._failures, ("reason",))
+        audit = self.service.audit
+        metrics.counter("kvstore_audit_lines_lost", "Lines not written", lambda: audit.lost if audit else 0)
+
+    def _failures(self) -> Mapping[tuple[str, ...], float]:
+        access = self.service.access
+        return {} if access is None else {(reason,): count for reason, count in access.failures.items()}
 
     def _limits(self) -> Mapping[tuple[str, ...], float]:
         most = self._config.requests_in_flight_max

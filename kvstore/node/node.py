@@ -23,6 +23,7 @@ from kvstore.cluster.clock import TEST_CLOCK, BentClock, Clock, SystemClock
 from kvstore.cluster.link.connections import FOUNDER_RETRY_S_MAX
 from kvstore.cluster.link.frames import Home
 from kvstore.cluster.link.transport import PeerTransport
+from kvstore.cluster.locks.register import NotChanged, Register
 from kvstore.cluster.membership.topology import Member, Topology
 from kvstore.cluster.node import ClusterNode, version_of
 from kvstore.cluster.protocol.messages import Heartbeat, Request, Respond, Unfit
@@ -229,6 +230,13 @@ class Node:
 
     def _unavailable(self, needed: int) -> Unavailable:
         return Unavailable(needed, 0, (), self.standing.why_outside() or "")
+
+    def register(self, key: bytes) -> Register:
+        """See Backend."""
+        registers = self._cluster.locks.registers
+        if not self.standing.is_serving:
+            raise NotChanged(self._unavailable(registers.majority))
+        return registers.of(key)
 
     def begin_read(self, request: ReadRequest, on_outcome: Callable[[Any], None]) -> None:
         """See Backend."""

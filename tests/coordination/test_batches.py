@@ -10,6 +10,7 @@ from typing import cast
 
 import pytest
 
+from kvstore.access.keyring import ANYBODY
 from kvstore.cluster.coordination import coordinator
 from kvstore.cluster.coordination.writing.succession import PASS_ON_S
 from kvstore.cluster.levels import Level
@@ -343,8 +344,10 @@ async def test_a_batch_goes_on_while_some_of_it_hang() -> None:
     for slot in (1, 2):
         hang(cluster, led_by(cluster, slot, MANY_KEYS[:100])[0])
     body = {"operations": [{"op": "put", "key": key.decode(), "value": "new"} for key in MANY_KEYS]}
-    service = SimpleNamespace(backend=cluster.nodes[0], value_bytes_max=1 << 20, view=ThreeNodes(), overload=ROOM)
-    run = BatchRun(cast(Service, service), Choice(Level.STRONG, 2, 2, 0.5), "id")
+    service = SimpleNamespace(
+        backend=cluster.nodes[0], value_bytes_max=1 << 20, view=ThreeNodes(), overload=ROOM, access=None
+    )
+    run = BatchRun(cast(Service, service), Choice(Level.STRONG, 2, 2, 0.5), "id", ANYBODY)
     results = await run.results(parse_batch(json.dumps(body).encode()))
     assert [result["status"] for result in results].count(200) == len(MANY_KEYS) - 2
 
@@ -356,7 +359,12 @@ async def test_operations_of_one_key_take_effect_in_their_order(seed: int, monke
     monkeypatch.setattr(batch, "SIDE_BY_SIDE", random.choice([1, 2, 7, 128]))
     backend, there = cluster.nodes[0], dict[str, str]()
     service = SimpleNamespace(
-        backend=backend, value_bytes_max=1 << 20, view=ThreeNodes(), wall_ms=backend.ballots.now_ms, overload=ROOM
+        backend=backend,
+        value_bytes_max=1 << 20,
+        view=ThreeNodes(),
+        wall_ms=backend.ballots.now_ms,
+        overload=ROOM,
+        access=None,
     )
     for number in range(4):
         operations: list[dict[str, object]] = []
@@ -379,6 +387,6 @@ async def test_operations_of_one_key_take_effect_in_their_order(seed: int, monke
                 operations.append({"op": "put", "key": key, "value": value, "create": kind == "create"})
                 expected.append((412 if is_refused else 200, None))
                 there[key] = there[key] if is_refused else value
-        run = BatchRun(cast(Service, service), Choice(Level.STRONG, 2, random.choice([2, 3]), 20.0), "id")
+        run = BatchRun(cast(Service, service), Choice(Level.STRONG, 2, random.choice([2, 3]), 20.0), "id", ANYBODY)
         results = await run.results(parse_batch(json.dumps({"operations": operations}).encode()))
         assert [(result["status"], result.get("value")) for result in results] == expected

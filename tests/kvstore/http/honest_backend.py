@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine, Mapping, Sequence
-from functools import partial
+from functools import cache, partial
 from typing import Any
 
 from msgspec.structs import replace
 
+from kvstore.cluster.clock import SystemClock
 from kvstore.cluster.membership.topology import Member, Topology
 from kvstore.cluster.moving.outcomes import Plan
 from kvstore.cluster.protocol.changes import Put, Settle
@@ -35,6 +36,7 @@ from kvstore.http.backend import MemberView, Unreachable
 from kvstore.storage.ballot import NONE, ballot_of
 from kvstore.storage.engine import ScanEntry
 from kvstore.storage.record import Record
+from tests.locks.memory_register import MemoryRegister
 
 WRITTEN_MS = 1_760_000_000_000
 NOW_MS = WRITTEN_MS + 12_345
@@ -65,6 +67,7 @@ class HonestBackend:
 
     def __init__(self) -> None:
         self.admin = NotingAdmin()
+        self.register = cache(lambda key: MemoryRegister(SystemClock()))
         self.records: dict[bytes, Record] = {}
         self.granted: dict[str, int] = {}
         """The highest fence of each lock."""

@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 
+from kvstore.access.keyring import ANYBODY
 from kvstore.cluster.levels import Level
 from kvstore.cluster.requests import WriteOutcome, WriteRequest
 from kvstore.http import batch
@@ -34,7 +35,7 @@ def codes(results: list[dict[str, Any]]) -> list[Any]:
 
 def run_of(node: Node, *operations: Any, timeout_s: float = 5.0) -> asyncio.Task[list[dict[str, Any]]]:
     """The batch without HTTP around it."""
-    run = BatchRun(node.server.service, Choice(Level.STRONG, 2, 2, timeout_s), "id")
+    run = BatchRun(node.server.service, Choice(Level.STRONG, 2, 2, timeout_s), "id", ANYBODY)
     raw = parse_batch(json.dumps({"operations": operations}).encode())
     return asyncio.get_running_loop().create_task(run.results(raw))
 

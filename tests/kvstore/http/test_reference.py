@@ -41,7 +41,7 @@ async def test_a_browser_is_shown_the_node_and_the_reference(node: Node) -> None
     assert answer.headers["X-Content-Type-Options"] == "nosniff"
     assert answer.headers["Content-Security-Policy"].startswith("default-src 'none'; style-src 'sha256-")
     assert "the disk is &lt;full&gt;" in page
-    assert '<a href="http://db2.example:7001/">n2</a>' in page
+    assert '<a href="//db2.example:7001/">n2</a>' in page
     assert f"curl -X PUT http://127.0.0.1:{node.port}/v1/kv/greeting" in page
     assert all(f'id="{anchor}"' in page for anchor in re.findall(r'href="#([^"]+)"', page))
     assert re.findall(r"<(?:script|img|link)|\b(?:src|on\w+)=|url\(", page) == []

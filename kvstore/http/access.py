@@ -1,0 +1,196 @@
+"""The one place that decides who may do what. What each route needs stands in routes.py; `Access.check` asks it.
+
+Nothing here looks at data, so no refusal tells whether a key exists.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from base64 import b64decode
+from collections.abc import Awaitable, Callable, Sequence
+from enum import Enum, auto
+from typing import TYPE_CHECKING, NamedTuple, TypeVar
+
+from aiohttp import hdrs
+
+from kvstore.access.keyring import ROOT, Caller, Keyring
+from kvstore.access.rights import Grant, Right, Span
+from kvstore.access.tokens import SECRET
+from kvstore.cluster.levels import Level
+from kvstore.cluster.requests import Fence
+from kvstore.config import NodeConfig
+from kvstore.http.answers import Problem
+from kvstore.http.conditions import KV_FENCE, fence_of
+from kvstore.paths import LIVE
+from kvstore.told import rfc3339
+
+if TYPE_CHECKING:
+    from kvstore.http.dispatch import Route, Visit
+
+HEADERS_MET_MAX = 10_000
+CHALLENGE = 'WWW-Authenticate: Bearer realm="kvstore"\r\nWWW-Authenticate: Basic realm="kvstore"\r\n'
+HOW = "Send `Authorization: Bearer TOKEN`, or Basic with the token as the password; `kvstore token create` makes one."
+UNCONFIRMED = "this node can't reach a majority of those that keep the tokens, and does not guess which are valid"
+T = TypeVar("T")
+
+
+class For(Enum):
+    """What a route needs its right for."""
+
+    NAME = auto()
+    """The key or name in the path."""
+    KEY = auto()
+    """The parameter `key`."""
+    PREFIX = auto()
+    """Something below the parameter `prefix`; no more than that is shown."""
+    EVERYTHING = auto()
+    EACH = auto()
+    """Whatever the body names: demand() is asked of each."""
+    NOTHING = auto()
+    """Any valid token will do."""
+    HEALTH = auto()
+    METRICS = auto()
+    """The same for these two, or none, as the node is set."""
+
+
+class Need(NamedTuple):
+    """What a route needs."""
+
+    right: Right | None
+    scope: For
+
+
+class ReadTokensFirst(Exception):
+    """The token may be newer than what this node knows, or that is too old. Raised once for a visit."""
+
+    def __init__(self, reading: asyncio.Future[bool]) -> None:
+        self.reading = reading
+
+
+class WrongToken(Problem):
+    """A failed attempt, whose answer is slowed down."""
+
+    def one_too_many(self) -> Problem:
+        """In its place, where too many wait for theirs."""
+        detail = f"Too many wrong tokens come from this address. {self.detail}"
+        return Problem("too-many-attempts", detail, headers="Retry-After: 1\r\n", close=True)
+
+
+class Access:
+    """Of a node with authentication."""
+
+    def __init__(self, config: NodeConfig, keyring: Keyring, wall_ms: Callable[[], int]) -> None:
+        self.keyring, self._wall_ms = keyring, wall_ms
+        by_setting = {For.HEALTH: config.health_access, For.METRICS: config.metrics_access}
+        self._open = [scope for scope, setting in by_setting.items() if setting == "open"]
+        self.failures = dict.fromkeys(("missing", "wrong", "expired", "unconfirmed", "forbidden"), 0)
+
+    def check(self, visit: Visit, route: Route, rest_of_path: str) -> None:
+        """Finds out who asks, and whether he may. Raises KvstoreError or ReadTokensFirst."""
+        right, scope = route.needs
+        if scope in self._open:
+            return
+        caller = visit.caller = self.identify(visit)
+        if right is None:
+            return
+        if route.name_of is not None and scope is For.NAME:
+            name, headers, fence = route.name_of(rest_of_path), visit.head.headers, None
+            if KV_FENCE in headers:
+                fence = fence_of(headers, Level.STRONG, is_read=right is Right.READ)
+            self.demand(caller, right, name if type(name) is bytes else name.encode(), fence)
+        elif scope is For.KEY or scope is For.PREFIX:
+            choice = route.parameters.parse(visit.query, visit.service.view.topology.n)
+            if scope is For.KEY:
+                self.demand(caller, right, choice.key)
+            elif not caller.rights.within(right, choice.prefix.encode()):
+                raise self.lacking(caller, Grant(right, choice.prefix))
+        else:
+            self.demand(caller, right, b"")
+
+    def demand(self, caller: Caller, right: Right, name: bytes, fence: Fence | None = None) -> None:
+        """Raises Problem unless he may do that with the key or name. A fence shuts others out, as its lock does."""
+        if not caller.rights.allow(right, name):
+            raise self.lacking(caller, Grant(right, name.decode()))
+        if fence is not None:
+            self.demand(caller, Right.LOCK, fence.lock.encode())
+
+    def lacking(self, caller: Caller, grant: Grant) -> Problem:
+        """What he is told who has not been granted that."""
+        self.failures["forbidden"] += 1
+        what = repr(grant.prefix) if grant.prefix else "everything"
+        detail = (
+            f"The token {caller.name} lacks the right `{grant.right}` for {what}, and nothing was done. Use one that "
+            f"was made with `--allow {grant}`; `kvstore token whoami` shows what this one may."
+        )
+        return Problem("forbidden", detail, needs=str(grant))
+
+    def identify(self, visit: Visit) -> Caller:
+        """Whose token the request bears, if that is valid now. Raises Problem or ReadTokensFirst."""
+        header = visit.head.headers.get(hdrs.AUTHORIZATION, "")
+        caller = self.keyring.met.get(header) or self._meet(visit, header)
+        if caller is not ROOT:
+            now_ms = self._wall_ms()
+            if not self.keyring.is_fresh(now_ms):
+                raise self._unconfirmed(visit)
+            if caller.expires_ms is not None and caller.expires_ms <= now_ms:
+                raise self._wrong("expired", f"The token {caller.name} expired at {rfc3339(caller.expires_ms)}")
+        return caller
+
+    def _meet(self, visit: Visit, header: str) -> Caller:
+        if not header:
+            self.failures["missing"] += visit.head.raw_path != LIVE  # to clients any answer is a sign of life
+            raise Problem("unauthenticated", f"A token is needed here, and nothing was done. {HOW}", headers=CHALLENGE)
+        secret = _secret_in(header)
+        caller = self.keyring.find(secret)
+        if caller is None:
+            if SECRET.fullmatch(secret) and not visit.has_read_tokens and visit.caller.name is None:
+                raise self._unconfirmed(visit)
+            raise self._wrong("wrong", "The token is none of this cluster's, or was revoked")
+        if len(self.keyring.met) < HEADERS_MET_MAX:
+            self.keyring.met[header] = caller
+        return caller
+
+    def _unconfirmed(self, visit: Visit) -> Exception:
+        if visit.has_read_tokens is None and visit.route is None:
+            return ReadTokensFirst(self.keyring.next_reading())
+        self.failures["unconfirmed"] += 1
+        return Problem("quorum-unavailable", f"Nothing was done: {UNCONFIRMED}. Ask another node.")
+
+    def _wrong(self, reason: str, what: str) -> WrongToken:
+        self.failures[reason] += 1
+        return WrongToken("unauthenticated", f"{what}, and nothing was done. {HOW}", headers=CHALLENGE)
+
+
+def _secret_in(header: str) -> str:
+    """Empty where there is none. Of Basic it is the password; the user's name where that stands alone."""
+    scheme, _, text = header.partition(" ")
+    if scheme.lower() != "basic":
+        return text.strip() if scheme.lower() == "bearer" else ""
+    try:
+        user, _, password = b64decode(text).decode().partition(":")
+    except ValueError:
+        return ""
+    return password.strip() or user
+
+
+Page = tuple[list[tuple[bytes, T]], bytes | None]
+"""Things by their names, in order, and behind which name the next page begins, if there is one."""
+
+
+async def page_within(
+    spans: Sequence[Span], after: bytes, limit: int, fetch: Callable[[bytes, int], Awaitable[Page[T]]]
+) -> Page[T]:
+    """One page of what lies in these spans. fetch(prefix, limit) gives one of all that is behind `after`.
+
+    Nothing else is walked over, so not even where the next page begins tells of a name that may not be seen.
+    """
+    found: list[tuple[bytes, T]] = []
+    ahead = [span for span in spans if after < span.start or span.contains(Span(after, is_single=True))]
+    for span in ahead or spans[-1:]:
+        if len(found) == limit:
+            return found, found[-1][0]
+        some, following = await fetch(span.start, 1 if span.is_single else limit - len(found))
+        found += [one for one in some if not span.is_single or one[0] == span.start]
+        if following is not None and not span.is_single:
+            return found, following
+    return found, None

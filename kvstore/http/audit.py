@@ -1,0 +1,49 @@
+"""What the audit log says of a request: who did what to which key, and how it ended. Never a value, nor a secret."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+from urllib.parse import unquote
+
+from aiohttp import hdrs
+
+from kvstore.access.tokens import without_secrets
+from kvstore.http.access import For
+from kvstore.paths import KEYS
+from kvstore.told import rfc3339
+
+if TYPE_CHECKING:
+    from kvstore.http.dispatch import Routes, Visit
+
+
+def lines_of(visit: Visit, routes: Routes, status: int | None) -> list[dict[str, object]]:
+    """One, or one for each of its deeds; none for a look at health or metrics. status: None where its client left."""
+    path = visit.head.raw_path.partition("?")[0]
+    by_method, name = routes.find(path)
+    route = by_method.get(visit.head.method)
+    is_attempt = visit.route is None and hdrs.AUTHORIZATION in visit.head.headers
+    if route is not None and route.needs.scope in (For.HEALTH, For.METRICS) and not is_attempt:
+        return []
+    line: dict[str, object] = {
+        "time": rfc3339(visit.service.wall_ms()),
+        "node": visit.service.view.node_name,
+        "token": visit.caller.name,
+        "address": visit.client.address,
+        "request_id": without_secrets(visit.request_id),
+        "method": visit.head.method,
+        "path": _text(path.removesuffix(name)) if by_method else None,
+        "right": route and route.needs.right,
+        "status": status,
+    }
+    if visit.client.certificate:
+        line["certificate"] = visit.client.certificate
+    if name:
+        line["key" if path.startswith(KEYS) else "name"] = _text(name)
+    for field, _, text in (part.partition("=") for part in visit.query.split("&")):
+        if field in ("prefix", "key"):
+            line.setdefault(field, _text(text.replace("+", " ")))
+    return [line | deed for deed in visit.deeds] or [line]
+
+
+def _text(raw: str) -> str:
+    return without_secrets(unquote(raw.encode("utf-8", "surrogateescape")))
