@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 
 import pytest
@@ -10,7 +11,7 @@ from kvstore.http.dispatch import Route
 from kvstore.http.overload import VITAL
 from kvstore.http.routes import routes
 from tests.kvstore.http.conftest import Node, Start
-from tests.kvstore.http.test_straight import GET, ask, connect, go_on, tasks_made, under_way
+from tests.kvstore.http.test_straight import GET, ask, go_on, tasks_made, under_way
 
 BOTH_LOOPS = True
 ELSEWHERE, STRANGER = "Host: evil.example", "Host: localhost\r\nOrigin: http://evil.example"
@@ -27,14 +28,14 @@ async def answers(node: Node, method: str, path: str, route: Route, lines: str) 
     """One of aiohttp's handler, and one of the quick lane where the route has one."""
     length = "Content-Length: 0\r\n" if method in ("PUT", "POST") else ""
     request = f"{method} {path} HTTP/1.1\r\n{lines}\r\nX-Of: {method}\r\n{length}\r\n".encode()
-    stream = await connect(node)
+    stream = await asyncio.open_connection("127.0.0.1", node.port)
     found = []
     for takes_lane in [False, True] if route.begin is not None else [False]:
         with tasks_made() as made:
             found.append(await ask(stream, request))
         assert ("RequestHandler._handle_request" not in made) is takes_lane, (method, path)
         if b"\r\nConnection: close\r\n" in found[-1][1]:
-            stream = await connect(node)
+            stream = await asyncio.open_connection("127.0.0.1", node.port)
     return found
 
 
