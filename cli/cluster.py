@@ -18,7 +18,7 @@ from kvstore.cli.output import note, show_fields, show_rows
 from kvstore.cli.progress import Progress
 from kvstore.cluster.moving import outcomes
 from kvstore.cluster.workers import work_on_all
-from kvstore.errors import KvstoreError, NoNodeReachable
+from kvstore.errors import KvstoreError, NoNodeReachable, NotAllowed
 from kvstore.paths import CLUSTER, PLACEMENT, PROGRESS
 
 if TYPE_CHECKING:
@@ -38,6 +38,8 @@ class Sighting:
     """The node's view of the cluster; empty when it said nothing."""
     ready: str
     """"yes", or why not."""
+    refusal: NotAllowed | None = None
+    """Why it said nothing, if that is for who asked."""
 
 
 @click.command("status")
@@ -47,21 +49,21 @@ def status_command(choices: Choices) -> None:
     """Show the members, each asked itself.
 
     Says on stderr who does not answer, who waits to be admitted, how far a change of the members is, whether versions
-    differ, and for whom deletions wait.
+    differ, whether only some ask for tokens, and for whom deletions wait.
     """
     sightings, change = with_nodes(choices, _survey)
     answered = [one for one in sightings if one.overview]
     silent = [one for one in sightings if not one.overview]
     if not answered:
-        raise NoNodeReachable("no node answers: " + "; ".join(f"{one.address}: {one.ready}" for one in silent))
+        raise nobody_among(silent)
     for one in silent:
-        note(f"{one.address} does not answer: {one.ready}")
+        note(f"{one.address} {'refuses' if one.refusal else 'does not answer'}: {one.ready}")
     for held_back in purges_held_back(answered):
         note(held_back)
     overview = max(answered, key=_newness).overview
     own = {one.overview["node"]: one for one in answered if _is_among(one.overview, overview)}
     waiting = {node["name"]: node for one in own.values() for node in one.overview.get("candidates", ())}
-    for line in (*_outsiders(answered, overview, waiting), *mixed_protocols(overview["members"])):
+    for line in (*_outsiders(answered, overview, waiting), *mixed_protocols(overview["members"]), *_ajar(sightings)):
         note(line)
     if change is not None:
         note(standing(change))
@@ -114,6 +116,21 @@ def _outsiders(answered: Sequence[Sighting], newest: Mapping[str, Any], waiting:
             yield f"{one.overview['node']} ({one.address}) is no member; ready: {one.ready}"
 
 
+def nobody_among(silent: Sequence[Sighting]) -> KvstoreError:
+    """What ends a command to which no node has shown its cluster."""
+    silence = NoNodeReachable("no node answers: " + "; ".join(f"{one.address}: {one.ready}" for one in silent))
+    return next((one.refusal for one in silent if one.refusal), silence)
+
+
+def _ajar(sightings: Sequence[Sighting]) -> Iterator[str]:
+    still_open = {one.overview["node"] for one in sightings if one.overview and not one.overview.get("authentication")}
+    if still_open and any(one.refusal or one.overview.get("authentication") for one in sightings):
+        yield (
+            f"some nodes ask for a token, but all keys are open to anybody through {', '.join(sorted(still_open))}: "
+            "start every node with --root-token-file"
+        )
+
+
 def mixed_protocols(members: Sequence[Mapping[str, Any]]) -> list[str]:
     """Who has still to be upgraded, where some were."""
     spoken = {member["name"]: member["protocol"] for member in members if member.get("protocol")}
@@ -131,7 +148,7 @@ async def ask_everybody(nodes: Nodes) -> list[Sighting]:
     first = await ask_each(nodes, nodes.endpoints)
     there = {one.overview.get("node") for one in first}
     named = {
-        f"http://{member['http']}"
+        nodes.endpoint_at(member["http"])
         for one in first
         for member in one.overview.get("members", ())
         if member.get("http") and member["name"] not in there
@@ -147,6 +164,8 @@ async def ask_each(nodes: Nodes, addresses: Iterable[str]) -> list[Sighting]:
 async def _ask(nodes: Nodes, address: str) -> Sighting:
     try:
         overview = await nodes.look(CLUSTER, only=address, timeout_s=ANSWER_TIMEOUT_S)
+    except NotAllowed as error:
+        return Sighting(address, {}, error.detail, error)
     except KvstoreError as error:
         return Sighting(address, {}, error.fields.get("tried", {}).get(address) or str(error))
     ready = "yes"
@@ -164,7 +183,8 @@ def _row(member: Mapping[str, Any], sighting: Sighting | None) -> dict[str, Any]
     if sighting is not None:
         row |= _convergence(sighting.overview)
         row |= {"state": "alive", "epoch": sighting.overview["epoch"], "ready": sighting.ready}
-        row["http"] = member.get("http") or sighting.address.removeprefix("http://")
+        row["http"] = member.get("http") or sighting.address.partition("://")[2]
+        row["authentication"] = sighting.overview.get("authentication", False)
     return row
 
 
@@ -254,8 +274,8 @@ async def _repair(nodes: Nodes, only: int | None, progress: Progress) -> list[Re
         try:
             reports.append((await nodes.ask(request, PARTITION_TIMEOUT_S)).json())
         except KvstoreError as error:
-            if error.status is None or error.code == "bad-parameter":  # nobody is there; there is no such partition
-                raise
+            if error.status is None or error.code == "bad-parameter" or isinstance(error, NotAllowed):
+                raise  # no other partition would fare better
             progress.say(f"repair: partition {partition}: {error.detail}")
             reports.append({"partition": partition, "failed": error.detail})
         progress.advance()

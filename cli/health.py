@@ -5,36 +5,57 @@ It is run every few seconds on every node, so it starts without the client, in a
 
 from __future__ import annotations
 
+import os
 from urllib.parse import urlsplit
 
 import click
 
-from kvstore.addresses import without_user
-from kvstore.cli.errors import ExitCode
-from kvstore.cli.options import Choices, endpoints_option
+from kvstore.addresses import Address, without_user
+from kvstore.cli.errors import GIVE_A_TOKEN, ExitCode
+from kvstore.cli.options import Choices, nodes_options
 from kvstore.cli.output import note
-from kvstore.readiness import unready_because
+from kvstore.readiness import PROBE_TIMEOUT_S, OwnNode, page_of, reason_in
 
-HTTP_PORT = 80
+PORTS = {"http": 80, "https": 443}
+REFUSED_AFTER_S = 1.0
+"""A node takes its time over a wrong token."""
+_REFUSALS = frozenset({401, 403, 429})
 
 
 @click.command("health")
-@endpoints_option
+@nodes_options
 @click.pass_obj
 def health_command(choices: Choices) -> ExitCode:
-    """Exit with 0 when every endpoint is ready for requests. Else with 5, and stderr says which is not, and why."""
-    addresses = [(endpoint, *_host_and_port(endpoint)) for endpoint in map(without_user, choices.endpoints)]
-    unready = 0
-    for endpoint, host, port in addresses:
-        reason = unready_because(host, port)
-        if reason is not None:
-            unready += 1
+    """Exit with 0 when every endpoint is ready for requests. Else with 5, and stderr says which is not, and why.
+
+    7 where a token is missing or refused. Beside a node that has its settings in the environment or in KVSTORE_CONFIG,
+    as in its container, it uses that node's certificate and root token.
+    """
+    code = ExitCode.DONE
+    for endpoint in map(without_user, choices.endpoints):
+        try:
+            status, body = _ask(endpoint, choices)
+        except ValueError as fault:
+            raise click.UsageError(f"the files of this machine's node: {fault}") from None
+        if (reason := reason_in(status, body)) is None:
+            continue
+        if status in _REFUSALS:
+            note(f"{endpoint} does not say whether it is ready: {reason.rstrip('.')}; {GIVE_A_TOKEN}")
+            code = ExitCode.NOT_ALLOWED
+        else:
             note(f"{endpoint} is not ready: {reason}")
-    return ExitCode.NOT_APPLIED if unready else ExitCode.DONE
+            code = max(code, ExitCode.NOT_APPLIED)
+    return code
 
 
-def _host_and_port(endpoint: str) -> tuple[str, int]:
-    parts = urlsplit(endpoint)
-    if parts.scheme != "http" or parts.hostname is None:
-        raise click.UsageError(f"--endpoints: {endpoint!r} is no node's own address; write http://HOST:PORT")
-    return parts.hostname, parts.port or HTTP_PORT
+def _ask(endpoint: str, choices: Choices) -> tuple[int, bytes]:
+    url, own, given = urlsplit(endpoint), OwnNode(os.environ), choices.credentials
+    address = Address(url.hostname or "", url.port or PORTS[url.scheme])
+    tls, headers = given.context() if url.scheme == "https" else None, given.headers()
+    if address.is_loopback and own.setting("http").rpartition(":")[2] in {"", str(address.port)}:
+        if not (tls and given.ca):
+            tls = own.tls() or tls
+        if not headers and own.setting("health_access").lower() == "closed":
+            headers = own.headers()
+    timeout_s = PROBE_TIMEOUT_S + (REFUSED_AFTER_S if headers else 0)
+    return page_of(address.host, address.port, "/readyz", timeout_s, tls, headers)

@@ -16,12 +16,10 @@ with ending.heeding_signals():  # Ctrl-C may come while the rest is imported
     import click
     from click.core import ParameterSource
 
-    from kvstore.cli.errors import CommandFailed, ExitCode, exit_code_of, in_words
-    from kvstore.cli.options import DEFAULT_ENDPOINTS, OUTPUTS, Choices, option
+    from kvstore.cli.errors import CommandFailed, ExitCode, advice_on, exit_code_of, in_words
+    from kvstore.cli.options import DEFAULT_ENDPOINTS, OUTPUTS, Choices, credentials_options, option
     from kvstore.cli.output import NotShown, note, prepare_streams
     from kvstore.errors import KvstoreError
-
-_START_NODES = "name others with --endpoints, or start some on this machine: kvstore dev"
 
 COMMANDS = {
     "serve": "kvstore.cli.local.serve",
@@ -38,6 +36,8 @@ COMMANDS = {
     "export": "kvstore.cli.transfer.commands",
     "status": "kvstore.cli.cluster",
     "cluster": "kvstore.cli.members.commands",
+    "token": "kvstore.cli.tokens",
+    "certs": "kvstore.cli.certs",
     "health": "kvstore.cli.health",
     "replicas": "kvstore.cli.cluster",
     "repair": "kvstore.cli.cluster",
@@ -70,6 +70,7 @@ class LazyGroup(click.Group):
     show_default=False,
     help="Nodes to ask, by comma. [default: those of `kvstore dev`]",
 )
+@credentials_options
 @option("-o", "--output", type=click.Choice(OUTPUTS), help="How to show answers.")
 @click.version_option(package_name="kvstore")
 @click.pass_context
@@ -80,8 +81,9 @@ def kvstore(context: click.Context, endpoints: str, output: str | None) -> None:
     4 condition failed, 5 not applied for lack of replicas, 6 outcome unknown, 7 not allowed, 8 no node
     reachable, 9 a check found a violation.
     """
-    source = context.get_parameter_source("endpoints")
-    context.obj = Choices(endpoints, output, source or ParameterSource.DEFAULT)
+    choices = context.ensure_object(Choices)
+    choices.named, choices.output = endpoints, output
+    choices.endpoints_from = context.get_parameter_source("endpoints") or ParameterSource.DEFAULT
 
 
 def main() -> int:
@@ -107,9 +109,8 @@ def run() -> int:
         _complain(str(error))
         return error.code
     except KvstoreError as error:
-        code = exit_code_of(error)
-        _complain(in_words(error).rstrip("."), _START_NODES if code is ExitCode.UNREACHABLE else "")
-        return code
+        _complain(in_words(error).rstrip("."), advice_on(error))
+        return exit_code_of(error)
     except NotShown as error:
         if error.reader_is_gone:  # `kvstore list | head`
             return ExitCode.READER_GONE

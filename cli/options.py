@@ -8,7 +8,8 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from functools import cached_property
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
@@ -16,10 +17,12 @@ from click.core import ParameterSource
 
 from kvstore.addresses import parse_endpoints
 from kvstore.cli.ending import run
+from kvstore.cli.errors import GIVE_A_TOKEN
 from kvstore.durations import seconds_of
 from kvstore.errors import NoNodeReachable, ReadTimedOut
 
 if TYPE_CHECKING:  # the client costs a fifth of a second, and `serve` and `--help` need none
+    from kvstore.client.credentials import Credentials
     from kvstore.client.over_http.nodes import Nodes
     from kvstore.client.store import Store
     from kvstore.client.values import Consistency
@@ -75,9 +78,9 @@ def _unmarked(value: Any) -> Any:
 class Choices:
     """What stands before or after any command: whom to ask, and how to show the answer."""
 
-    named: str | Sequence[str]
+    named: str | Sequence[str] = DEFAULT_ENDPOINTS
     """The nodes, as they were typed."""
-    output: str | None
+    output: str | None = None
     """"table", "json", or None for what suits stdout."""
     endpoints_from: ParameterSource = ParameterSource.DEFAULT
     """Who says so: nobody, the environment, or the command line."""
@@ -91,12 +94,32 @@ class Choices:
     """Seconds. Like those above None for what the cluster, or the client, does by itself."""
     receipt: bool = False
     """Whether to show what stood behind an answer."""
+    files: dict[str, str] = field(default_factory=dict)
+    """Of the credentials, those that the command line names."""
+
+    @cached_property
+    def credentials(self) -> Credentials:
+        """Those, and what the environment says. Raises UsageError."""
+        from kvstore.client.credentials import Credentials  # noqa: PLC0415
+
+        try:
+            credentials = Credentials.of(os.environ, **self.files)
+            credentials.check(self._endpoints(credentials.scheme))
+        except ValueError as fault:
+            raise click.UsageError(str(fault)) from None
+        return credentials
 
     @property
     def endpoints(self) -> tuple[str, ...]:
         """The nodes' addresses. Raises UsageError for what is none; who asks no node never looks."""
+        return self._endpoints(self.credentials.scheme)
+
+    def _endpoints(self, scheme: str) -> tuple[str, ...]:
+        if self.endpoints_from is ParameterSource.COMMANDLINE and "@" in self.named:
+            advice = f"{GIVE_A_TOKEN}; an address with the password of a proxy may stand in KVSTORE_ENDPOINTS"
+            raise click.UsageError(f"--endpoints takes no user or password, {_SEEN_BY_OTHERS}: {advice}")
         try:
-            return parse_endpoints(self.named)
+            return parse_endpoints(self.named, scheme)
         except ValueError as fault:
             where = "KVSTORE_ENDPOINTS" if self.endpoints_from is _ENVIRONMENT else "--endpoints"
             raise click.UsageError(f"{where}: {fault}") from None
@@ -114,6 +137,7 @@ class Choices:
 _ENVIRONMENT = ParameterSource.ENVIRONMENT
 _SAID = {ParameterSource.DEFAULT: 0, _ENVIRONMENT: 1, ParameterSource.COMMANDLINE: 2}
 """What is said nearer to the command wins."""
+_SEEN_BY_OTHERS = "which would stand in the list of processes and the history of the shell"
 _BOTH_FLAGS = ("--file", "--endpoints")
 
 
@@ -151,7 +175,7 @@ def _name_nodes(context: click.Context, _: click.Parameter, value: str | None) -
         choices.named, choices.endpoints_from = value, ParameterSource.COMMANDLINE
 
 
-endpoints_option = click.option(
+_endpoints_option = click.option(
     "--endpoints", metavar="LIST", expose_value=False, callback=_name_nodes, help="Nodes to ask."
 )
 
@@ -247,9 +271,34 @@ def together(options: Sequence[Callable[[Decorated], Decorated]]) -> Callable[[D
     return apply
 
 
+def _refuse_token(_: click.Context, __: click.Parameter, value: str | None) -> None:
+    if value is not None:
+        raise click.UsageError(f"no option takes a token, {_SEEN_BY_OTHERS}: {GIVE_A_TOKEN}")
+
+
+def _credential(flag: str, text: str) -> Callable[[Decorated], Decorated]:
+    name = flag.removeprefix("--").replace("-", "_")
+
+    def keep(context: click.Context, _: click.Parameter, value: str | None) -> None:
+        if value:
+            context.ensure_object(Choices).files[name] = value
+
+    return click.option(flag, f"own_{name}", metavar="FILE", expose_value=False, callback=keep, help=text)
+
+
+credentials_options = together(
+    [
+        _credential("--token-file", "Holds the token, unless KVSTORE_TOKEN does."),
+        _credential("--ca", "The authority of the nodes' certificates; the system's if not said."),
+        _credential("--cert", "A certificate, for nodes that ask for one."),
+        _credential("--key", "The private key of --cert."),
+        click.option("--token", "own_token", hidden=True, is_eager=True, expose_value=False, callback=_refuse_token),
+    ]
+)
+nodes_options = together([_endpoints_option, credentials_options])
 choices_options = together(
     [
-        endpoints_option,
+        nodes_options,
         output_option_saying("How to show the answer: a table at a terminal, JSON when piped, unless said."),
     ]
 )
@@ -293,7 +342,7 @@ def with_nodes(choices: Choices, work: Callable[[Nodes], Awaitable[Result]]) -> 
     from kvstore.client.over_http.nodes import Nodes  # noqa: PLC0415
 
     async def session() -> Result:
-        async with Nodes(choices.endpoints, is_patient=False) as nodes:
+        async with Nodes(choices.endpoints, choices.credentials, is_patient=False) as nodes:
             try:
                 return await work(nodes)
             except ReadTimedOut as error:
@@ -324,7 +373,7 @@ def store_of(choices: Choices) -> Store:
     if file is None:
         from kvstore.client.over_http.store import HttpStore  # noqa: PLC0415
 
-        return HttpStore(choices.endpoints, routing=False)  # a handful of requests
+        return HttpStore(choices.endpoints, choices.credentials, routing=False)  # a handful of requests
     from kvstore.embedded.file_store import FileStore  # noqa: PLC0415
 
     try:

@@ -83,10 +83,11 @@ def parse_address(text: str, port_min: int = 1) -> Address:
     return Address(parse_host(host), int(port))
 
 
-def parse_endpoints(named: str | Iterable[str]) -> tuple[str, ...]:
+def parse_endpoints(named: str | Iterable[str], scheme: str = "http") -> tuple[str, ...]:
     """Where a client finds nodes, each once, as `http://HOST:PORT`: of a text with commas, or of several texts.
 
-    Raises ValueError where one is no address, or none is left; TypeError for what is no text.
+    scheme: of those that name none. Raises ValueError where one is no address, or none is left; TypeError for
+    what is no text.
     """
     several = named if isinstance(named, Iterable) and not isinstance(named, str | bytes) else [named]
     found: dict[str, None] = {}
@@ -94,26 +95,26 @@ def parse_endpoints(named: str | Iterable[str]) -> tuple[str, ...]:
         if not isinstance(text, str):
             raise TypeError(f"a node's address is text, such as 'http://127.0.0.1:7001', not {type(text).__name__}")
         parts = (part.strip(_AROUND_ENDPOINTS) for part in _BETWEEN_ENDPOINTS.split(text))
-        found |= dict.fromkeys(_parse_endpoint(part) for part in parts if part)
+        found |= dict.fromkeys(_parse_endpoint(part, scheme) for part in parts if part)
     if not found:
         raise ValueError("no node's address was given; write http://HOST:PORT, such as http://127.0.0.1:7001")
     return tuple(found)
 
 
-def _parse_endpoint(text: str) -> str:
-    scheme, rest = text.split("://", 1) if "://" in text else ("http", text)
+def _parse_endpoint(text: str, scheme: str) -> str:
+    scheme, rest = text.split("://", 1) if "://" in text else (scheme, text)
     user, at, address = rest.rpartition("@")  # for a proxy that asks for it; not shown, for a password may stand there
     authority, _, path = address.partition("/")
     try:
         if scheme.lower() not in {"http", "https"}:
-            raise ValueError(f"http:// before the host, not {scheme}://")
+            raise ValueError(f"https:// or http:// before the host, not {scheme}://")
         if any(sign in user for sign in "/?#"):
             raise ValueError("the signs / ? # of a password as %2F %3F %23")
         if path.strip("/") or any(sign in address for sign in "?#%"):
             raise ValueError("http://HOST:PORT and no path, query, fragment or percent sign")
         return f"{scheme.lower()}://{user}{at}{_host_and_port(authority)}"
     except ValueError as fault:
-        shown = text.replace(f"{user}{at}", "", 1)
+        shown = re.sub(r"(?<=[?#]).+", "...", text.replace(f"{user}{at}", "", 1))  # a query may hold a token
         raise ValueError(f"{shown!r} is no node's address; write {fault}") from None
 
 

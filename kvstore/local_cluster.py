@@ -151,7 +151,7 @@ class LocalCluster:
     @property
     def urls(self) -> dict[str, str]:
         """Where applications reach each node."""
-        return {name: f"http://{HOST}:{node.plan.http_port}" for name, node in self.processes.items()}
+        return {name: node.url for name, node in self.processes.items()}
 
     def others(self, *names: str) -> list[str]:
         """All nodes but these."""

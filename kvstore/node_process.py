@@ -15,7 +15,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from kvstore.readiness import unready_because
+from kvstore.readiness import PROBE_TIMEOUT_S, OwnNode, page_of, reason_in
 
 LOG_BYTES_MAX = 16 << 20
 """A longer log is put aside, as node.log.1, when its node starts."""
@@ -41,7 +41,8 @@ class NodeProcess:
     """One node's process, one life after another."""
 
     def __init__(self, plan: NodePlan) -> None:
-        self.plan = plan
+        self.plan, self.own = plan, OwnNode(plan.environment)
+        self.url = f"{'https' if self.own.setting('tls_cert') else 'http'}://{plan.http_host}:{plan.http_port}"
         self._log = plan.folder / "node.log"
         self._log_begins_at = 0
         self._process: asyncio.subprocess.Process | None = None
@@ -92,7 +93,16 @@ class NodeProcess:
 
     async def unready_because(self) -> str | None:
         """None when the node is ready, else why not."""
-        return await asyncio.to_thread(unready_because, self.plan.http_host, self.plan.http_port)
+        return reason_in(*await self.page("/readyz"))
+
+    async def page(self, path: str) -> tuple[int, bytes]:
+        """The status and the body of what it shows there; 0 and why, where there is no answer."""
+        try:
+            tls, headers = self.own.tls(), self.own.headers()
+        except ValueError as fault:
+            return 0, str(fault).encode()
+        host, port = self.plan.http_host, self.plan.http_port
+        return await asyncio.to_thread(page_of, host, port, path, PROBE_TIMEOUT_S, tls, headers)
 
 
 def dying_with(parent: int) -> Callable[[], None] | None:

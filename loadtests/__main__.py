@@ -17,7 +17,7 @@ import msgspec
 
 from kvstore.cli.options import DURATION
 from kvstore.cli.progress import Progress
-from kvstore.local_cluster import HOST, ClusterFailed
+from kvstore.local_cluster import HOST, ClusterFailed, plain_environment
 from loadtests.cluster import LOCUST_OFFSET, LoadCluster, fresh_cluster, started
 from loadtests.profiles import PROFILES
 from loadtests.thresholds import DEFAULT_FILE, load_thresholds
@@ -115,7 +115,9 @@ def _start_locust(cluster: LoadCluster, folder: Path, options: Sequence[str]) ->
     command += ["--master-bind-host", HOST, "--master-bind-port", str(port), "--master-port", str(port)]
     command += ["--csv", str(folder / "stats"), "--csv-full-history", "--html", str(folder / "report.html")]
     command += ["--verdict", str(folder / "verdict.json"), *options]
-    environment = {name: value for name, value in os.environ.items() if not name.startswith(("LOCUST_", "LOADTEST_"))}
+    environment = {
+        name: value for name, value in plain_environment().items() if not name.startswith(("LOCUST_", "LOADTEST_"))
+    }
     with (folder / "locust.log").open("wb") as log:
         return started(command, log, cwd=HERE.parent, env=environment)
 

@@ -8,14 +8,15 @@ import os
 import shutil
 import subprocess
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
+from dataclasses import replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import IO, Any
 
 from kvstore.local_cluster import HOST, ClusterFailed, Layout, LocalCluster, free_layout, is_free, plain_environment
-from kvstore.node_process import dying_with
+from kvstore.node_process import NodePlan, dying_with
 
 LOCUST_OFFSET = 70
 """Workers meet their master on a port between those of the nodes for HTTP and those for peers."""
@@ -27,6 +28,9 @@ BEGIN_SHARE, END_SHARE, GAP_SHARE = 0.1, 0.85, 1 / 15
 """Of a chaotic run: users are there before the first death, and see the last one's node come back."""
 GAP_S_MIN = 1.5
 """Between a node's return and the next death."""
+
+Settings = Callable[[str], Mapping[str, object]]
+"""Of the node of that name, those that are not as they come."""
 
 
 def started(command: Sequence[str], log: IO[bytes] | int = subprocess.DEVNULL, **more: Any) -> subprocess.Popen[bytes]:
@@ -45,8 +49,12 @@ def started(command: Sequence[str], log: IO[bytes] | int = subprocess.DEVNULL, *
 class LoadCluster(LocalCluster):
     """Its nodes are started, killed and ended by `run`, for callers that have no event loop."""
 
-    def __init__(self, layout: Layout, folder: Path, runner: asyncio.Runner) -> None:
-        super().__init__(layout.plans(folder, plain_environment()))
+    def __init__(self, layout: Layout, folder: Path, runner: asyncio.Runner, settings: Settings) -> None:
+        def with_settings(plan: NodePlan) -> NodePlan:
+            variables = {f"KVSTORE_{name.upper()}": str(value) for name, value in settings(plan.name).items()}
+            return replace(plan, environment={**plan.environment, **variables})
+
+        super().__init__(map(with_settings, layout.plans(folder, plain_environment())))
         self.base_port, self.run, self._folder = layout.base_port, runner.run, folder
 
     def kill_in_turn(self, seconds: float, say: Callable[[str], None]) -> Iterator[int]:
@@ -83,7 +91,9 @@ class LoadCluster(LocalCluster):
 
 
 @contextmanager
-def fresh_cluster(nodes: int = 3, base_port: int | None = None, offsets: Sequence[int] = ()) -> Iterator[LoadCluster]:
+def fresh_cluster(
+    nodes: int = 3, base_port: int | None = None, offsets: Sequence[int] = (), settings: Settings = lambda name: {}
+) -> Iterator[LoadCluster]:
     """Nodes that are ready. Raises ClusterFailed.
 
     base_port: of the first one; any free one when not said. offsets: which ports above it must be free besides.
@@ -93,7 +103,7 @@ def fresh_cluster(nodes: int = 3, base_port: int | None = None, offsets: Sequenc
         for port in (*layout.ports(), *(layout.base_port + offset for offset in offsets)):
             if not is_free(HOST, port):
                 raise ClusterFailed(f"port {port} is taken: choose another --base-port")
-        cluster = LoadCluster(layout, Path(folder), runner)
+        cluster = LoadCluster(layout, Path(folder), runner, settings)
         try:
             runner.run(cluster.start())
             runner.run(cluster.wait_ready())

@@ -16,6 +16,9 @@ import gevent
 from gevent import subprocess
 from msgspec import Struct
 
+from kvstore.client.credentials import NOBODY, Credentials
+from kvstore.local_cluster import plain_environment
+
 ROUND_S = 10
 """Of load; final reads, tidying up and judging come on top."""
 RATE = 60
@@ -40,11 +43,12 @@ class Finding(Struct, frozen=True):
 class Judge:
     """Of one test."""
 
-    def __init__(self, nodes: Sequence[str], seconds: float | None) -> None:
+    def __init__(self, nodes: Sequence[str], seconds: float | None, credentials: Credentials = NOBODY) -> None:
         """seconds: how long the test will last, if that is known."""
         round_s = max(1, round(min(seconds or ROUND_S, ROUND_S)))
-        self._command = [sys.executable, "-P", "-m", "kvstore", "verify", "--endpoints", ",".join(nodes), "-o", "json"]
+        self._command = [sys.executable, "-P", "-m", "kvstore", "verify", "-o", "json"]
         self._command += ["--rate", str(RATE), "--time", f"{round_s}s"]
+        self._environment = {**plain_environment(), **credentials.variables(), "KVSTORE_ENDPOINTS": ",".join(nodes)}
         self._is_over = False
         self._operations = self._rounds = 0
         self._findings: list[Finding] = []
@@ -65,7 +69,9 @@ class Judge:
 
     def _run(self) -> None:
         while not self._is_over:
-            with subprocess.Popen(self._command, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as process:
+            with subprocess.Popen(
+                self._command, env=self._environment, stdout=subprocess.PIPE, stderr=subprocess.PIPE
+            ) as process:
                 try:
                     out, err = process.communicate()
                 finally:

@@ -18,6 +18,7 @@ from locust import LoadTestShape, events
 from locust.env import Environment
 from locust.runners import WorkerRunner
 
+from kvstore.client.credentials import VARIABLES, Credentials
 from kvstore.node_process import dying_with
 from loadtests.judge import Finding, Judge
 from loadtests.nodes import Nodes
@@ -48,6 +49,8 @@ OPTIONS: dict[str, tuple[Any, str]] = {
     "verdict": ("", "A file to write the verdict to, as JSON."),
 }
 """Name -> (default, help). Each is an environment variable, too: LOADTEST_VALUE_BYTES."""
+FILES = ("token_file", "ca", "cert", "key")
+"""Options as `kvstore` has them."""
 
 if (bind_life := dying_with(os.getpid())) is not None:
     # Locust's master leaves its workers behind when it is killed, or can't have its port. They would go on with their
@@ -90,12 +93,17 @@ class LoadTest:
         """--nodes, else --host, else those of `make run`."""
         told = self.options.nodes or self.environment.host or DEFAULT_NODES
         bare = [node.strip().rstrip("/") for node in told.split(",") if node.strip()]
-        return [node if "://" in node else f"http://{node}" for node in bare]
+        return [node if "://" in node else f"{self.credentials.scheme}://{node}" for node in bare]
+
+    @cached_property
+    def credentials(self) -> Credentials:
+        """Of the options and the client's variables. Raises ValueError."""
+        return Credentials.of(os.environ, **{name: getattr(self.options, name) for name in FILES})
 
     @cached_property
     def nodes(self) -> Nodes:
         """Whom users ask."""
-        return Nodes(self.addresses, is_routing=not self.options.no_routing, turn=os.getpid())
+        return Nodes(self.addresses, self.credentials, is_routing=not self.options.no_routing, turn=os.getpid())
 
     @property
     def value(self) -> bytes:
@@ -114,7 +122,7 @@ class LoadTest:
             setattr(self.options, RUN, f"{self.options.key_prefix}{secrets.token_hex(4)}/")
             self.findings, self.verdict = [], None
             if not self.options.no_judge:
-                self.judge = Judge(self.addresses, self.options.run_time)
+                self.judge = Judge(self.addresses, self.options.run_time, self.credentials)
         self.prefix = getattr(self.options, RUN)
 
     def end(self) -> None:
@@ -187,13 +195,20 @@ def add_options(parser: Any) -> None:
     for name, (default, text) in OPTIONS.items():
         how = {"action": "store_true"} if default is False else {"type": type(default), "default": default}
         group.add_argument(f"--{name}", env_var=f"LOADTEST_{name.replace('-', '_').upper()}", help=text, **how)
+    for name in FILES:
+        text = f"In place of {VARIABLES[name]}."
+        group.add_argument(f"--{name.replace('_', '-')}", metavar="FILE", help=text, include_in_web_ui=False)
 
 
 @events.init.add_listener
 def prepare(environment: Environment, **_: Any) -> None:
-    """Thresholds that mean nothing end it before it begins."""
+    """Credentials or thresholds that mean nothing end it before it begins."""
     global _here  # noqa: PLW0603 - Locust has one environment a process
     _here = test = LoadTest.of(environment)
+    try:
+        test.credentials.check(test.addresses)
+    except ValueError as error:
+        sys.exit(str(error))
     if not test.is_worker:
         # Locust itself listens to SIGTERM only when a shape has come to its end
         gevent.signal_handler(signal.SIGTERM, lambda: setattr(test, "is_to_end", True))

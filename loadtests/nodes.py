@@ -5,12 +5,14 @@ from __future__ import annotations
 import time
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from urllib.parse import parse_qsl
-from urllib.request import urlopen
+from urllib.request import Request, urlopen
 
 import gevent
 import msgspec
 
+from kvstore.client.credentials import NOBODY, Credentials
 from kvstore.paths import CLUSTER
 from kvstore.routing.route import route_of
 from kvstore.routing.table import Overview, RoutingTable, decode_overview
@@ -28,6 +30,7 @@ class Nodes:
     def __init__(
         self,
         addresses: Sequence[str],
+        credentials: Credentials = NOBODY,
         *,
         is_routing: bool = True,
         ask: Callable[[str], bytes | None] | None = None,
@@ -38,7 +41,8 @@ class Nodes:
 
         turn: see RoutingTable.
         """
-        self._addresses, self._ask, self._now_s, self._turn = addresses, ask or _overview, now_s, turn
+        self._addresses, self._now_s, self._turn = addresses, now_s, turn
+        self._ask = ask or partial(_overview, credentials)
         self._away_until_s: dict[str, float] = defaultdict(float)
         self._table: RoutingTable | None = None
         self._next_look_s = 0.0 if is_routing and len(addresses) > 1 else float("inf")
@@ -86,9 +90,12 @@ class Nodes:
         self._table = RoutingTable.of(told, self._turn)
 
 
-def _overview(node: str) -> bytes | None:
+def _overview(credentials: Credentials, node: str) -> bytes | None:
+    tls = credentials.context() if node.startswith("https:") else None
     try:
-        with urlopen(node + CLUSTER, timeout=LOOK_TIMEOUT_S) as page:
+        with urlopen(
+            Request(node + CLUSTER, headers=credentials.headers()), timeout=LOOK_TIMEOUT_S, context=tls
+        ) as page:
             body: bytes = page.read()
             return body
     except OSError:

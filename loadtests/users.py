@@ -33,6 +33,7 @@ class KvUser(FastHttpUser):
     """A user of a kvstore cluster."""
 
     abstract = True
+    insecure = False
     connection_timeout = CONNECT_TIMEOUT_S
     network_timeout = ANSWER_TIMEOUT_S
     wait_time = between(0.02, 0.2)
@@ -41,6 +42,7 @@ class KvUser(FastHttpUser):
         self.load_test = LoadTest.of(environment)
         self.number = next(_numbers)
         self.host = self.load_test.nodes.own(self.number)
+        self.ssl_context_factory = lambda **_: self.load_test.credentials.context()
         super().__init__(environment)
         self.dice = random.Random()
 
@@ -63,7 +65,7 @@ class KvUser(FastHttpUser):
         name: as requests.py has it: METHOD ROUTE [LEVEL]. target: path and query. waits: for a lock that others hold.
         """
         method, _, shown = name.partition(" ")
-        told = dict(headers or {})
+        told = {**self.load_test.credentials.headers(), **(headers or {})}
         node = self.load_test.nodes.best(self.number, method, target, told, waits)
         with self.client.request(
             method, node + target, name=shown, data=data, headers=told, catch_response=True

@@ -197,13 +197,14 @@ class Stage(LocalCluster):
         super().__init__(self.layout.plans(self.folder, plain_environment()), note)
 
     async def __aenter__(self) -> Stage:
-        import kvstore  # noqa: PLC0415
+        from kvstore.client.asynchronous import AsyncClient  # noqa: PLC0415
         from kvstore.client.over_http.nodes import Nodes  # noqa: PLC0415
+        from kvstore.client.over_http.store import HttpStore  # noqa: PLC0415
 
         self.clients = {
-            name: kvstore.connect_async([url], timeout=REQUEST_TIMEOUT_S) for name, url in self.urls.items()
+            name: AsyncClient(HttpStore([url], timeout_s=REQUEST_TIMEOUT_S)) for name, url in self.urls.items()
         }
-        self.everyone = kvstore.connect_async(list(self.urls.values()), timeout=REQUEST_TIMEOUT_S)
+        self.everyone = AsyncClient(HttpStore(list(self.urls.values()), timeout_s=REQUEST_TIMEOUT_S))
         self.nodes = Nodes(list(self.urls.values()), is_patient=False)
         self.nodes.open()
         return self

@@ -9,12 +9,11 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import shlex
 import signal
 import time
 from collections.abc import Callable, Mapping
-from contextlib import closing
 from dataclasses import asdict, replace
-from http.client import HTTPConnection, HTTPException
 from pathlib import Path
 from typing import Any
 
@@ -25,6 +24,7 @@ from kvstore.cli.ending import heed_signals, run
 from kvstore.cli.errors import CommandFailed, ExitCode
 from kvstore.cli.options import Decorated, NewPath, Read, option, variable_of
 from kvstore.cli.output import note
+from kvstore.client.credentials import VARIABLES
 from kvstore.cluster.workers import work_on_all
 from kvstore.durations import seconds_of
 from kvstore.local_cluster import (
@@ -40,7 +40,8 @@ from kvstore.local_cluster import (
 )
 from kvstore.node_process import NodeProcess
 from kvstore.paths import CLUSTER
-from kvstore.readiness import PROBE_TIMEOUT_S
+from kvstore.settings import SETTINGS
+from kvstore.settings.files import shown_path
 
 CLUSTER_FILE = "cluster.json"
 """Says where the nodes are while they run."""
@@ -109,6 +110,13 @@ RESTART_AFTER = Read("duration", lambda text: None if text == "never" else secon
 ZONES = Read("zones", lambda text: tuple(zone.strip() for zone in text.split(",") if zone.strip()) or None)
 
 
+def _root_token_file(text: str) -> Any:
+    try:
+        return next(one for one in SETTINGS if one.name == "root_token_file").read(text)
+    except ValueError as wrong:
+        raise ValueError(f"{shown_path(text)} can't be used: it must be {wrong}") from None
+
+
 @click.command("dev")
 @option("--nodes", type=click.IntRange(1, NODES_MAX), help="How many nodes. [default: 3]")
 @base_port_option("[default: 7001]")
@@ -122,8 +130,14 @@ ZONES = Read("zones", lambda text: tuple(zone.strip() for zone in text.split(","
 @option("--zones", type=ZONES, metavar="A,B,...", help="Zones, dealt out to the nodes in turn.")
 @option("--new-cluster", is_flag=True, help="DATA is a copy: make it a cluster of its own, on other ports.")
 @option("--restart-after", type=RESTART_AFTER, default="5s", help="Start a dead node again after this time, or never.")
+@option("--root-token-file", type=Read("file", _root_token_file), help="Requests need a token; this one may do all.")
 def dev_command(
-    *, data: Path, new_cluster: bool, restart_after: float | None, **wishes: int | tuple[str, ...] | None
+    *,
+    data: Path,
+    new_cluster: bool,
+    restart_after: float | None,
+    root_token_file: Path | None,
+    **wishes: int | tuple[str, ...] | None,
 ) -> ExitCode:
     """Run a cluster on this machine until Ctrl-C or SIGTERM.
 
@@ -141,9 +155,11 @@ def dev_command(
         raise CommandFailed(f"{folder} can't be used: {error.strerror}; nothing was started") from error
     signal.signal(signal.SIGINT, signal.SIG_DFL)  # what a script starts with & ignores it, but this shall heed it
     heed_signals()
-    # A node knows settings that are called almost like dev's own options.
-    own = {variable_of(flag) for flag in _OWN_OPTIONS}
+    # A node knows settings that are called almost like dev's own options, and like a client's.
+    own = {*map(variable_of, _OWN_OPTIONS), *VARIABLES.values()}
     environment = {name: value for name, value in os.environ.items() if name not in own}
+    if root_token_file is not None:
+        environment[variable_of("--root-token-file")] = str(root_token_file.absolute())
     plans = layout.plans(folder, environment, *(["--new-cluster"] if new_cluster else []))
     return run(_run(layout, LocalCluster(plans, _say), folder, restart_after))
 
@@ -161,7 +177,9 @@ async def _run(layout: Layout, cluster: LocalCluster, folder: Path, restart_afte
         await cluster.start()
         serving = await _wait_serving(cluster)
         _write_cluster(where, layout, cluster)
-        click.echo(_how_to_talk(layout, serving, folder, time.monotonic() - began))
+        click.echo(
+            _how_to_talk(layout, [cluster.processes[name] for name in serving], folder, time.monotonic() - began)
+        )
         await work_on_all(cluster.names, keep_alive, layout.nodes)
         raise CommandFailed("no node is left")
     except ClusterFailed as error:
@@ -191,7 +209,7 @@ async def _wait_serving(cluster: LocalCluster) -> list[str]:
         except ClusterFailed:
             reasons = {name: why for name, node in cluster.processes.items() if (why := await node.unready_because())}
         now_s = time.monotonic()
-        views = {name: await asyncio.to_thread(_overview, cluster.processes[name]) for name in reasons}
+        views = {name: await _overview(cluster.processes[name]) for name in reasons}
         is_late = now_s - began_s > EXPLAIN_EVERY_S
         if all(view.get("epoch", 1) != 1 and (is_late or not is_member(view)) for view in views.values()):
             for name, reason in reasons.items():
@@ -205,14 +223,10 @@ async def _wait_serving(cluster: LocalCluster) -> list[str]:
             _say(f"waiting for {name}: {reason}")
 
 
-def _overview(node: NodeProcess) -> Mapping[str, Any]:
+async def _overview(node: NodeProcess) -> Mapping[str, Any]:
     """How it sees its cluster; empty where it does not say."""
-    with closing(HTTPConnection(HOST, node.plan.http_port, timeout=PROBE_TIMEOUT_S)) as connection:
-        try:
-            connection.request("GET", CLUSTER)
-            return dict(json.load(connection.getresponse()))
-        except (OSError, HTTPException, ValueError):
-            return {}
+    status, body = await node.page(CLUSTER)
+    return dict(json.loads(body)) if status == 200 else {}
 
 
 async def _revived(node: NodeProcess, after_s: float | None) -> bool:
@@ -252,18 +266,22 @@ def _write_cluster(where: Path, layout: Layout, cluster: LocalCluster) -> None:
     write_json(where, {"nodes": nodes})
 
 
-def _how_to_talk(layout: Layout, serving: list[str], folder: Path, seconds: float) -> str:
+def _how_to_talk(layout: Layout, serving: list[NodeProcess], folder: Path, seconds: float) -> str:
     """One curl per level, each through another node where there are three."""
     if not serving:
         return f"The nodes in {folder} run, and none is ready: start the members that have joined. Ctrl-C ends them."
-    addresses = [f"{HOST}:{layout.http_port(layout.names().index(name))}" for name in serving]
-    urls = [f"http://{addresses[index % len(serving)]}/v1/kv/greeting" for index in range(3)]
+    addresses = [node.url.removeprefix("http://") for node in serving]
+    urls = [f"{serving[index % len(serving)].url}/v1/kv/greeting" for index in range(3)]
     elsewhere = "" if layout.base_port == Layout().base_port else f" --endpoints {','.join(addresses)}"
+    curl = "curl -i"
+    if root := serving[0].own.setting("root_token_file"):
+        curl += f" -H @<(sed 's/^/Authorization: Bearer /' {shlex.quote(root)})"
+        elsewhere += f" --token-file {shlex.quote(root)}"
     count, whose = (f"{len(serving)} nodes are", "Their") if len(serving) > 1 else ("One node is", "Its")
     return f"""{count} ready after {seconds:.1f} s. {whose} data is in {folder}.
 
-  strong    curl -i -X PUT '{urls[0]}' -d 'hello'
-  weak      curl -i '{urls[1]}?consistency=weak'
-  eventual  curl -i -X PUT '{urls[2]}?consistency=eventual' -d 'hello again'
+  strong    {curl} -X PUT '{urls[0]}' -d 'hello'
+  weak      {curl} '{urls[1]}?consistency=weak'
+  eventual  {curl} -X PUT '{urls[2]}?consistency=eventual' -d 'hello again'
 
 `kvstore status{elsewhere}` shows the members. Ctrl-C ends them; the data stays."""

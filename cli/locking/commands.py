@@ -118,7 +118,7 @@ def _taken(
 @_of_holder
 @click.pass_obj
 def renew_command(choices: Choices, *, name: str, token: str) -> None:
-    """Begin the lease of NAME anew. TOKEN may be - for a line of stdin, or stand in KVSTORE_TOKEN."""
+    """Begin the lease of NAME anew. TOKEN may be - for a line of stdin, or stand in KVSTORE_LOCK_TOKEN."""
     _by_token(choices, "renewed", "the lock", name, token)
 
 
@@ -126,7 +126,7 @@ def renew_command(choices: Choices, *, name: str, token: str) -> None:
 @_of_holder
 @click.pass_obj
 def renew_lead_command(choices: Choices, *, name: str, token: str) -> None:
-    """Stay the leader of NAME. TOKEN may be - for a line of stdin, or stand in KVSTORE_TOKEN."""
+    """Stay the leader of NAME. TOKEN may be - for a line of stdin, or stand in KVSTORE_LOCK_TOKEN."""
     _by_token(choices, "renewed", "the lead of", name, token)
 
 
@@ -134,7 +134,7 @@ def renew_lead_command(choices: Choices, *, name: str, token: str) -> None:
 @_of_holder
 @click.pass_obj
 def release_command(choices: Choices, *, name: str, token: str) -> None:
-    """Give the lock NAME back. TOKEN may be - for a line of stdin, or stand in KVSTORE_TOKEN."""
+    """Give the lock NAME back. TOKEN may be - for a line of stdin, or stand in KVSTORE_LOCK_TOKEN."""
     _by_token(choices, "released", "the lock", name, token)
 
 
@@ -142,7 +142,7 @@ def release_command(choices: Choices, *, name: str, token: str) -> None:
 @_of_holder
 @click.pass_obj
 def resign_command(choices: Choices, *, name: str, token: str) -> None:
-    """Give the lead of NAME to whoever is next. TOKEN may be - for a line of stdin, or stand in KVSTORE_TOKEN."""
+    """Give the lead of NAME to whoever is next. TOKEN may be - for a line of stdin, or stand in KVSTORE_LOCK_TOKEN."""
     _by_token(choices, "resigned", "the lead of", name, token)
 
 

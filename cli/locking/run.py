@@ -13,6 +13,7 @@ import asyncio
 import getpass
 import logging
 import os
+import re
 import signal
 import socket
 import sys
@@ -26,7 +27,8 @@ from kvstore.cli.errors import CommandFailed, ExitCode
 from kvstore.cli.locking.command_process import CannotStart, CommandProcess, refuse_what_is_missing, take_signals
 from kvstore.cli.options import DURATION, KEY, Choices, Command, option, store_of, store_options, together, variable_of
 from kvstore.cli.output import note, visible
-from kvstore.errors import KvstoreError, LockHeld, LockLost
+from kvstore.client.credentials import VARIABLES
+from kvstore.errors import KvstoreError, LockHeld, LockLost, NotAllowed
 
 if TYPE_CHECKING:
     from kvstore.client.locking import AsyncLock
@@ -36,9 +38,22 @@ OWNER_BYTES_MAX = 256
 PERMITS_MAX = 100
 TOKEN_CHARACTERS_MIN = 20
 """A shorter one could be guessed; no option is as long."""
+_LOCK_TOKEN = re.compile("[0-9a-f]{48}")
+
+
+def _lock_token(context: click.Context, parameter: click.Parameter, given: str | None) -> str:
+    """Where none is given, a lock's may stand in KVSTORE_TOKEN. Nodes are then not shown it as an access token."""
+    if given is not None:
+        return given
+    if _LOCK_TOKEN.fullmatch(os.environ.get("KVSTORE_TOKEN", "")):
+        return os.environ.pop("KVSTORE_TOKEN")
+    raise click.MissingParameter(
+        "The lock's token may also stand in KVSTORE_LOCK_TOKEN.", context, parameter, "'TOKEN'"
+    )
+
 
 name_argument = click.argument("name", type=KEY)
-token_argument = click.argument("token", envvar="KVSTORE_TOKEN")
+token_argument = click.argument("token", envvar="KVSTORE_LOCK_TOKEN", required=False, callback=_lock_token)
 lease_options = together(
     [
         option("--ttl", type=DURATION, default="10s", help="The lease: it lasts so long unrenewed."),
@@ -118,7 +133,7 @@ def run_command(choices: Choices, /, *, command: tuple[str, ...], owner: str | N
     under it carry the fence by themselves. Signals are passed on. Where the lock can't be renewed in time the command
     gets SIGTERM 2 s before the lease ends, or a third of a short lease, and SIGKILL when it does. Exit code: the
     command's, 128 + the signal that ended it, 127 or 126 if it can't be started; 4 when the lock is held by others, or
-    lost.
+    lost; 7 when the token may not take it, or renew it any more.
     """
     who = default_owner(os.getpid()) if owner is None else owner
     logging.getLogger("kvstore.client").setLevel(logging.ERROR)  # what it would warn of is told here
@@ -185,9 +200,10 @@ class LockRun:
         try:
             await asyncio.wait([ended, lost], return_when=asyncio.FIRST_COMPLETED)
             if not ended.done():
-                note(f"kvstore: {self._why_lost(lock)} The command is being ended.")
+                why, code = self._why_lost(lock)
+                note(f"kvstore: {why} The command is being ended.")
                 await process.end(grace_s)
-                raise self._lost(f"the command was ended, with exit code {await ended}")
+                raise self._lost(f"the command was ended, with exit code {await ended}", code)
             return ended.result()
         finally:
             self._process, self._is_over = None, True
@@ -217,15 +233,17 @@ class LockRun:
             )
         return True
 
-    def _why_lost(self, lock: AsyncLock) -> str:
+    def _why_lost(self, lock: AsyncLock) -> tuple[str, ExitCode]:
         try:
             lock.check()
         except LockLost as error:
-            return visible(error.detail)
-        return f"The lock {visible(self._name)!r} could not be renewed, and its lease is almost over."
+            is_refused = isinstance(error.__cause__, NotAllowed)
+            return visible(error.detail), ExitCode.NOT_ALLOWED if is_refused else ExitCode.CONDITION_FAILED
+        why = f"The lock {visible(self._name)!r} could not be renewed, and its lease is almost over."
+        return why, ExitCode.CONDITION_FAILED
 
-    def _lost(self, what: str) -> CommandFailed:
-        return CommandFailed(f"the lock {visible(self._name)!r} was lost: {what}", ExitCode.CONDITION_FAILED)
+    def _lost(self, what: str, code: ExitCode = ExitCode.CONDITION_FAILED) -> CommandFailed:
+        return CommandFailed(f"the lock {visible(self._name)!r} was lost: {what}", code)
 
 
 def grace_s_of(ttl_s: float) -> float:
@@ -239,10 +257,12 @@ def environment_of(ours: Mapping[str, str], choices: Choices, name: str, fence: 
     A lease in KVSTORE_TTL, say, would be taken by `kvstore put` for the time after which its value expires.
     """
     dropped = {variable_of(flag) for flag in _OWN_OPTIONS} | {"KVSTORE_FENCE", "KVSTORE_FILE", "KVSTORE_ENDPOINTS"}
-    environment = {variable: value for variable, value in ours.items() if variable not in dropped}
     file = choices.chosen_file()
     if file is None:
-        environment["KVSTORE_ENDPOINTS"] = ",".join(choices.endpoints)
+        dropped.update(VARIABLES.values())
+    environment = {variable: value for variable, value in ours.items() if variable not in dropped}
+    if file is None:
+        environment |= {"KVSTORE_ENDPOINTS": ",".join(choices.endpoints), **choices.credentials.variables()}
     else:
         environment["KVSTORE_FILE"] = str(Path(file).absolute())
     if fence is not None:  # where several hold it, that of the later one would shut out the earlier

@@ -124,7 +124,7 @@ class Members:
         self._newest = max(filter(None, (*views.values(), self._newest)), key=_knowledge)
         self._views = {address: view for address, view in views.items() if self._is_ours(view)}
         known = self._addresses | {view["node"]: address for address, view in self._views.items()}
-        told = {one["name"]: f"http://{one['http']}" for one in self._newest["members"] if one["http"]}
+        told = {one["name"]: self._nodes.endpoint_at(one["http"]) for one in self._newest["members"] if one["http"]}
         self._addresses = told | {name: address for name, address in known.items() if address in self._nodes.endpoints}
 
     def _is_ours(self, view: Overview) -> bool:

@@ -12,7 +12,7 @@ from kvstore.cli.members.asking import Members
 from kvstore.cli.members.showing import how_far, is_under_way
 from kvstore.cli.progress import Progress as Bar
 from kvstore.cluster.moving.outcomes import Progress
-from kvstore.errors import KvstoreError
+from kvstore.errors import KvstoreError, NotAllowed
 from kvstore.paths import PROGRESS
 
 LOOK_EVERY_S = 0.3
@@ -67,6 +67,9 @@ async def _news(members: Members, epoch: int) -> Progress | str:
     """The word of a node that knows that epoch at least, or why there is none."""
     try:
         now = await members.get(PROGRESS, Progress, LOOK_TIMEOUT_S)
+    except NotAllowed as error:
+        told = f"{error.detail} The change goes on by itself; with a token that may, {PICK_UP}"
+        raise CommandFailed(told, ExitCode.NOT_ALLOWED) from error
     except (KvstoreError, CommandFailed) as error:
         return str(error)
     return now if now.epoch >= epoch else "those that answer are behind"

@@ -16,7 +16,7 @@ from kvstore.cli.members.showing import is_under_way, show_loss, show_plan, show
 from kvstore.cli.output import note
 from kvstore.client.over_http.nodes import Nodes
 from kvstore.cluster.moving.outcomes import Loss, Plan, Progress
-from kvstore.errors import ConditionFailed, KvstoreError, OutcomeUnknown
+from kvstore.errors import ConditionFailed, KvstoreError, NotAllowed, OutcomeUnknown
 from kvstore.paths import ABORT, CLUSTER, COMMIT, PLAN, PROGRESS, RECOVER
 
 SETTLE_S = 60.0
@@ -146,6 +146,8 @@ async def _settled(ask: Callable[[], Awaitable[T]]) -> T:
             return await ask()
         except ConditionFailed:
             raise
+        except NotAllowed as error:
+            raise OutcomeUnknown(f"It may take effect, now or later; asked again, a node said: {error}") from error
         except KvstoreError as error:
             if time.monotonic() > end_s:
                 raise OutcomeUnknown(

@@ -29,7 +29,7 @@ from kvstore.cli.progress import Progress
 from kvstore.cli.transfer.source_folder import SourceFile, Stored, Trouble, files_below, read_file
 from kvstore.cli.transfer.target_folder import TargetFolder
 from kvstore.cluster.workers import work_on_all
-from kvstore.errors import BadRequest, NoNodeReachable, OutcomeUnknown, ReadFailed, Unavailable
+from kvstore.errors import BadRequest, NoNodeReachable, NotAllowed, OutcomeUnknown, ReadFailed, Unavailable
 from kvstore.limits import TTL_S_MIN
 
 if TYPE_CHECKING:
@@ -126,9 +126,9 @@ def _transferred(
     from kvstore.client.asynchronous import AsyncClient  # noqa: PLC0415 - see cli/options.py
     from kvstore.client.over_http.store import HttpStore  # noqa: PLC0415
 
-    progress = Progress(verb)
+    progress, began_s = Progress(verb), time.monotonic()
     # Whatever became of a put, the next try puts the same.
-    store = HttpStore(choices.endpoints, timeout_s=give_up_after, routing=routing, may_repeat=True)
+    store = HttpStore(choices.endpoints, choices.credentials, timeout_s=give_up_after, routing=routing, may_repeat=True)
 
     async def session() -> Report:
         async with AsyncClient(store, consistency=consistency) as client:
@@ -142,9 +142,8 @@ def _transferred(
         told = f"{verb}: stopped {done}; the same command carries on from here"
         raise CommandFailed(told, ExitCode.INTERRUPTED) from None
     except (NoNodeReachable, Unavailable, OutcomeUnknown, ReadFailed) as error:
-        told = (
-            f"gave up after {give_up_after:g} s: {in_words(error).rstrip('.')}. The same command carries on from here"
-        )
+        after = f" after {give_up_after:g} s" if time.monotonic() - began_s > give_up_after / 4 else ""  # or at once
+        told = f"gave up{after}: {in_words(error).rstrip('.')}. The same command carries on from here"
         raise CommandFailed(told, exit_code_of(error)) from error
 
 
@@ -190,7 +189,12 @@ async def import_files(folder: Path, client: AsyncClient, prefix: str, concurren
     report.failed += [trouble for trouble in found if isinstance(trouble, Trouble)]
     files = [file for file in found if isinstance(file, SourceFile)]
     keys = {file.key for file in files}
-    sizes = {entry.key: entry.size async for entry in client.list(prefix) if entry.key in keys}
+    try:
+        sizes = {entry.key: entry.size async for entry in client.list(prefix) if entry.key in keys}
+    except NotAllowed as error:
+        if "needs" not in error.fields:
+            raise
+        sizes = {}  # who may not read may still write
 
     async def import_one(file: SourceFile) -> None:
         wanted = await asyncio.to_thread(read_file, folder, file)

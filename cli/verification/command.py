@@ -9,7 +9,7 @@ import click
 from click.core import ParameterSource
 
 from kvstore.cli.errors import CommandFailed, ExitCode
-from kvstore.cli.options import DURATION, Choices, NewPath, Read, endpoints_option, option, output_option_saying
+from kvstore.cli.options import DURATION, Choices, NewPath, Read, nodes_options, option, output_option_saying
 from kvstore.cli.verification.verdicts import judge_aloud, show_judgement
 from kvstore.verify.formats import FORMATS, INITIAL, guess_format, read_as
 from kvstore.verify.history import HistoryError
@@ -64,7 +64,7 @@ def _workloads(text: str) -> tuple[str, ...]:
 )
 @option("--nodes", type=click.Choice(["3", "5"]), default="3", help="Of --local.")
 @option("--faults", metavar="LIST", default="all", help=f"Of --local: {FAULTS}.")
-@endpoints_option
+@nodes_options
 @output_option_saying("Words (table), or JSON; words when absent, in a pipe too.")
 @click.pass_obj
 def verify_command(
@@ -96,7 +96,9 @@ def verify_command(
         raise click.UsageError("say what to verify: --history FILE, --endpoints LIST or --local")
     from kvstore.cli.verification.runs import verify_running  # noqa: PLC0415 - the client costs time
 
-    return verify_running(None if local else choices.endpoints, choices.output, **wishes)
+    if local:
+        return verify_running(None, choices.output, **wishes)
+    return verify_running(choices.endpoints, choices.output, credentials=choices.credentials, **wishes)
 
 
 def _verify_history(

@@ -11,15 +11,16 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from kvstore.cli.cluster import ask_each
+from kvstore.access.rights import Grant, Right, Rights
+from kvstore.cli.cluster import ask_each, nobody_among
 from kvstore.cli.ending import run
 from kvstore.cli.errors import CommandFailed, ExitCode
 from kvstore.cli.output import note, print_table
 from kvstore.cli.progress import Progress
 from kvstore.cli.verification.verdicts import judge_aloud, show_judgement
 from kvstore.client.over_http.nodes import Nodes
-from kvstore.errors import NoNodeReachable
 from kvstore.local_cluster import ClusterFailed
+from kvstore.paths import WHOAMI
 from kvstore.verify.faults.fault import Fault
 from kvstore.verify.faults.schedule import chosen_kinds
 from kvstore.verify.history import History, Outcome
@@ -81,11 +82,13 @@ def _folder(data: Path | None, run_id: str) -> Path:
 
 
 async def _against(plan: Plan, endpoints: Sequence[str], watcher: Watcher) -> Result:
-    async with Nodes(endpoints, is_patient=False) as nodes:
+    async with Nodes(endpoints, plan.credentials, is_patient=False) as nodes:
         sightings = await ask_each(nodes, nodes.endpoints)
+        if closed := [one.address for one in sightings if one.overview.get("authentication")]:
+            _require_rights(plan, (await nodes.look(WHOAMI, only=closed[0]))["allow"])
     silent = [f"{one.address} does not answer: {one.ready}" for one in sightings if not one.overview]
     if len(silent) == len(sightings):
-        raise NoNodeReachable("; ".join(silent))
+        raise nobody_among(sightings)
     for reason in silent:
         note(f"kvstore verify: {reason}")
     if NEEDS_COPIES in plan.workloads and max(int(one.overview.get("n", 0)) for one in sightings) < 2:
@@ -93,6 +96,15 @@ async def _against(plan: Plan, endpoints: Sequence[str], watcher: Watcher) -> Re
         plan = replace(plan, workloads=[name for name in plan.workloads if name != NEEDS_COPIES])
     named = {str(one.overview.get("node", one.address)): one.address for one in sightings}
     return await run_on_nodes(plan, named, watcher)
+
+
+def _require_rights(plan: Plan, allowed: Iterable[str]) -> None:
+    """Raises CommandFailed where calls would be refused: a history of refusals is valid, and proves nothing."""
+    rights = Rights(map(Grant.parse, allowed))
+    needed = [Right.READ, Right.WRITE, *([Right.LOCK] if {"lock", "vote"} & set(plan.workloads) else [])]
+    if missing := [f"{right}:verify/" for right in needed if not rights.allow(right, plan.prefix.encode())]:
+        told = f"the token lacks {', '.join(missing)}, so nothing was run; `kvstore token create` makes another"
+        raise CommandFailed(told, ExitCode.NOT_ALLOWED)
 
 
 async def _on_our_own(plan: Plan, watcher: Watcher) -> Result:

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterable
 
 from kvstore.client.arguments import seconds_of
 from kvstore.client.asynchronous import AsyncClient
+from kvstore.client.credentials import Credentials, File
 from kvstore.client.facade import Client
 from kvstore.client.over_http.store import HttpStore
 from kvstore.client.store import TIMEOUT_S
@@ -18,18 +20,28 @@ def connect(
     timeout: float = TIMEOUT_S,
     consistency: Consistency | None = None,
     routing: bool = True,
+    token: str | None = None,
+    token_file: File | None = None,
+    ca: File | None = None,
+    cert: File | None = None,
+    key: File | None = None,
 ) -> Client:
     """A client of the cluster whose nodes, or some of them, are at these addresses: `http://HOST:PORT`, or HOST:PORT.
 
     Usable at once and without `await`; `with` closes it. `async with kvstore.connect(...) as client` gives an
     AsyncClient. timeout: the deadline in seconds of calls that name none; consistency: their level, the cluster's
     default if None; routing: whether a call begins at the node that spares the others work (docs/client.md), once the
-    client knows which that is, rather than at the first that answers. Raises ValueError for an address that is none.
-    Nothing is sent yet.
+    client knows which that is, rather than at the first that answers.
+
+    token, or token_file: for nodes that ask for one. For `https://`, files in PEM: ca, the authorities to trust in
+    place of the system's; cert and key, for nodes that ask for a certificate. What is None is taken from KVSTORE_TOKEN,
+    KVSTORE_TOKEN_FILE, KVSTORE_CA, KVSTORE_CERT and KVSTORE_KEY. Files are read again when they change.
+
+    Raises ValueError for an address that is none, or a file that is of no use. Nothing is sent yet.
     """
-    return Client(
-        HttpStore(endpoints, timeout_s=seconds_of("timeout", timeout), routing=routing), consistency=consistency
-    )
+    credentials = Credentials.of(os.environ, token=token, token_file=token_file, ca=ca, cert=cert, key=key)
+    store = HttpStore(endpoints, credentials, timeout_s=seconds_of("timeout", timeout), routing=routing)
+    return Client(store, consistency=consistency)
 
 
 def connect_async(
@@ -38,8 +50,13 @@ def connect_async(
     timeout: float = TIMEOUT_S,
     consistency: Consistency | None = None,
     routing: bool = True,
+    token: str | None = None,
+    token_file: File | None = None,
+    ca: File | None = None,
+    cert: File | None = None,
+    key: File | None = None,
 ) -> AsyncClient:
     """The same for code that awaits: to be used on one event loop, and closed with `async with` or close()."""
-    return AsyncClient(
-        HttpStore(endpoints, timeout_s=seconds_of("timeout", timeout), routing=routing), consistency=consistency
-    )
+    credentials = Credentials.of(os.environ, token=token, token_file=token_file, ca=ca, cert=cert, key=key)
+    store = HttpStore(endpoints, credentials, timeout_s=seconds_of("timeout", timeout), routing=routing)
+    return AsyncClient(store, consistency=consistency)

@@ -26,7 +26,7 @@ from typing import Self
 
 from kvstore.client.store import WAIT_S_MAX, Opened, Store
 from kvstore.client.values import Fence, Leader, Lease
-from kvstore.errors import KvstoreError, LockLost, NoNodeReachable, OutcomeUnknown, Unavailable
+from kvstore.errors import KvstoreError, LockLost, NoNodeReachable, NotAllowed, OutcomeUnknown, Unavailable
 
 RENEWED_AFTER = 1 / 3
 """Of the lease: two tries may fail and the third still comes in time."""
@@ -52,6 +52,7 @@ class LeaseKeeper:
         self._store, self._clock, self._on_lost = store, clock, on_lost
         self._since_s = sent_s
         self._lost_because = ""
+        self._refusal: NotAllowed | None = None
         self._task: asyncio.Task[None] | None = None
         self._pid = os.getpid()
 
@@ -79,7 +80,9 @@ class LeaseKeeper:
         """What who holds it no longer is told."""
         why = self._lost_because or "its lease is over, and it was not renewed in time"
         detail = f"The lock {self.lease.name!r} is no longer held: {why}. Others may hold it; stop what it guards."
-        return LockLost(detail, fence=self.lease.fence)
+        lost = LockLost(detail, fence=self.lease.fence)
+        lost.__cause__ = self._refusal
+        return lost
 
     async def renew(self) -> None:
         """Begins the lease anew. Raises LockLost, and what the store raises: then it runs on as it did."""
@@ -124,6 +127,9 @@ class LeaseKeeper:
         try:
             await self.renew()
         except LockLost:
+            return 0.0
+        except NotAllowed as error:  # asking again won't help
+            self._refusal, self._lost_because = error, f"its renewal was refused ({error.detail.rstrip('.')})"
             return 0.0
         except KvstoreError as error:
             log.info("the lock %r was not renewed and is tried again: %s", self.lease.name, error)

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Protocol
 
 from kvstore.client.asynchronous import AsyncClient
-from kvstore.client.connecting import connect_async
+from kvstore.client.credentials import NOBODY, Credentials
 from kvstore.client.over_http.nodes import Nodes
 from kvstore.client.over_http.store import HttpStore
 from kvstore.client.values import Delete
@@ -67,6 +67,8 @@ class Plan:
     """Of a cluster of our own."""
     faults: Sequence[str] = ()
     """Kinds of schedule.py that act on it."""
+    credentials: Credentials = NOBODY
+    """For nodes of others."""
 
     @property
     def history(self) -> Path:
@@ -87,7 +89,7 @@ class Load:
         self.plan, self._addresses, self._guests = plan, nodes, guests
         self._open = AsyncExitStack()
         self.journal = Journal(Recorder(time.monotonic, self._open.enter_context(plan.history.open("wb"))))
-        self._nodes = Nodes(list(nodes.values()), is_patient=False)
+        self._nodes = Nodes(list(nodes.values()), plan.credentials, is_patient=False)
         workloads = [WORKLOADS[name](plan.prefix, self._nodes) for name in plan.workloads]
         self._workers = [
             (workload, self._worker(workload.name, place, number))
@@ -144,8 +146,9 @@ class Load:
     async def clean(self) -> str:
         """Deletes all keys of the run. Says in words what is left."""
         prefix, deleted = self.plan.prefix, 0
+        store = HttpStore(list(self._addresses.values()), self.plan.credentials, timeout_s=FINISH_TIMEOUT_S)
         try:
-            async with AsyncClient(HttpStore(list(self._addresses.values()), timeout_s=FINISH_TIMEOUT_S)) as client:
+            async with AsyncClient(store) as client:
                 keys = [entry.key async for entry in client.list(prefix, consistency="strong")]
                 for start in range(0, len(keys), CLEAN_BATCH):
                     batch = keys[start : start + CLEAN_BATCH]
@@ -193,6 +196,7 @@ class Load:
             random.Random(f"{self.plan.seed}/{workload}/{number}"),
             TIMEOUT_S,
             WIPED_COPIES if any(KINDS[kind].loses_a_disk for kind in self.plan.faults) else 1,
+            credentials=self.plan.credentials,
         )
 
 
@@ -295,7 +299,7 @@ async def _live(cluster: FaultyCluster, prefix: str) -> list[str]:
     owed: list[str] = []
     for name in cluster.members:
         key = f"{prefix}alive-{name}"
-        async with connect_async([cluster.urls[name]], timeout=LIVE_WITHIN_S) as client:
+        async with AsyncClient(HttpStore(cluster.urls[name], timeout_s=LIVE_WITHIN_S)) as client:
             try:
                 await client.put(key, name, consistency="strong")
                 found = await client.get(key, consistency="strong")

@@ -25,7 +25,7 @@ from rich import box
 from rich.console import Console
 from rich.table import Table
 
-from loadtests.bench import scripts
+from loadtests.bench import scripts, security
 from loadtests.bench.cases import CASES, GROUPS, Case
 from loadtests.bench.load import Impatient, Tally, patient
 from loadtests.bench.recovery import held_dead, quick_after_s
@@ -194,7 +194,7 @@ def _text(value: float) -> str:
 
 
 @click.command(context_settings={"show_default": True})
-@click.argument("groups", nargs=-1, type=click.Choice(GROUPS), metavar="[GROUP]...")
+@click.argument("groups", nargs=-1, type=click.Choice([*GROUPS, security.GROUP]), metavar="[GROUP]...")
 @click.option("--beside", type=click.Choice(["etcd", "bare", "none"]), help="[default: etcd, where it is installed]")
 @click.option("--rounds", type=click.IntRange(1), default=3, help="Of each case and side; the medians are shown.")
 @click.option("--seconds", type=click.FloatRange(0.1), default=3.0, help="Of a round.")
@@ -213,7 +213,7 @@ def main(
 ) -> None:
     """Measure cases of kvstore beside etcd, or beside a bare route that keeps nothing, and print a table.
 
-    All groups when none is named.
+    All groups when none is named, but for `security`, which holds clusters with tokens and with TLS against open ones.
     """
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))  # so that all is ended in order
     beside = beside or ("etcd" if shutil.which("etcd") else "none")
@@ -226,9 +226,18 @@ def main(
         for group in dict.fromkeys(case.group for case in cases):
             of_group = [case for case in cases if case.group == group]
             results |= measure_group(of_group, beside, rounds, seconds, apart, status.update)
-    show(results, beside)
+        prices = {}
+        if security.GROUP in groups:
+            generations = 1 if quick else rounds * security.GENERATIONS_A_ROUND
+            prices = security.measure(generations, seconds, apart, status.update)
+    if results:
+        show(results, beside)
+    if prices:
+        security.show(prices)
     if file:
-        plain = {name: {side: asdict(figures) for side, figures in of.items()} for name, of in results.items()}
+        plain = {
+            name: {side: asdict(figures) for side, figures in of.items()} for name, of in (results | prices).items()
+        }
         file.write_text(json.dumps(plain, indent=2) + "\n")
 
 

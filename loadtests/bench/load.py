@@ -13,6 +13,7 @@ servers. Clients come in two kinds:
 from __future__ import annotations
 
 import asyncio
+import ssl
 import time
 from array import array
 from collections.abc import Callable, Generator
@@ -132,8 +133,11 @@ class _Patient(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)  # uvloop's is one by duck typing
+
+    def begin(self) -> None:
+        """Once all are connected: handshakes are not what is measured."""
         request = next(self._script, None)
-        if request is None:
+        if request is None or self._is_over.done():
             self.stop()
         else:
             self._send(request)
@@ -170,15 +174,19 @@ class _Patient(asyncio.Protocol):
         self._transport.write(request)
 
 
-async def _patient(addresses: Addresses, scripts: list[Script], seconds: float | None) -> Tally:
+async def _patient(
+    addresses: Addresses, scripts: list[Script], seconds: float | None, tls: ssl.SSLContext | None
+) -> Tally:
     loop, tally = asyncio.get_running_loop(), Tally(0.0)
     ends = [loop.create_future() for _ in scripts]
     clients = []
-    began_s = time.perf_counter()
     for number, (script, end) in enumerate(zip(scripts, ends, strict=True)):
         host, port = addresses[number % len(addresses)]
-        _, client = await loop.create_connection(lambda s=script, e=end: _Patient(s, tally, e), host, port)  # type: ignore[misc]
+        _, client = await loop.create_connection(lambda s=script, e=end: _Patient(s, tally, e), host, port, ssl=tls)  # type: ignore[misc]
         clients.append(client)
+    began_s = time.perf_counter()
+    for client in clients:
+        client.begin()
     await asyncio.wait(ends, timeout=seconds)
     tally.seconds = time.perf_counter() - began_s
     for client in clients:
@@ -186,10 +194,12 @@ async def _patient(addresses: Addresses, scripts: list[Script], seconds: float |
     return tally
 
 
-def patient(addresses: Addresses, scripts: list[Script], seconds: float | None) -> Tally:
+def patient(
+    addresses: Addresses, scripts: list[Script], seconds: float | None, tls: ssl.SSLContext | None = None
+) -> Tally:
     """A client for each script, spread over the addresses, for so long; None: until all scripts have ended."""
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-        return runner.run(_patient(addresses, scripts, seconds))
+        return runner.run(_patient(addresses, scripts, seconds, tls))
 
 
 class _Connection(asyncio.Protocol):

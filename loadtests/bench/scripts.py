@@ -30,6 +30,8 @@ class Work:
     """Of kvstore's requests. etcd answers from the member that was asked, where a get is not strong."""
     run: str = ""
     """In the names of locks: no two runs share one."""
+    headers: str = ""
+    """More lines for the heads of puts, gets and batches."""
 
     def key(self, number: int) -> str:
         """The key of that number."""
@@ -41,8 +43,8 @@ def _request(method: str, path: str, body: bytes = b"", more: str = "") -> bytes
     return f"{head}Content-Length: {len(body)}\r\n\r\n".encode() + body if body else f"{head}\r\n".encode()
 
 
-def _post(path: str, fields: dict[str, Any]) -> bytes:
-    return _request("POST", path, json.dumps(fields).encode(), "Content-Type: application/json\r\n")
+def _post(path: str, fields: dict[str, Any], more: str = "") -> bytes:
+    return _request("POST", path, json.dumps(fields).encode(), f"Content-Type: application/json\r\n{more}")
 
 
 def _body(answer: bytes) -> Any:
@@ -61,14 +63,14 @@ def get(work: Work, number: int) -> Script:
     """Gets of random keys."""
     dice = Random(number)
     while True:
-        yield _request("GET", _kv_path(work, work.key(dice.randrange(work.keys))))
+        yield _request("GET", _kv_path(work, work.key(dice.randrange(work.keys))), more=work.headers)
 
 
 def put(work: Work, number: int) -> Script:
     """Puts of random keys."""
     dice, value = Random(number), b"x" * work.value_bytes
     while True:
-        yield _request("PUT", _kv_path(work, work.key(dice.randrange(work.keys))), value)
+        yield _request("PUT", _kv_path(work, work.key(dice.randrange(work.keys))), value, work.headers)
 
 
 def mixed(work: Work, number: int) -> Script:
@@ -97,7 +99,7 @@ def batch(work: Work, number: int) -> Script:
 def _batch(work: Work, first: int, count: int) -> bytes:
     value = "x" * work.value_bytes
     operations = [{"op": "put", "key": work.key(key), "value": value} for key in range(first, first + count)]
-    return _post(f"/v1/batch?consistency={work.level}", {"operations": operations})
+    return _post(f"/v1/batch?consistency={work.level}", {"operations": operations}, work.headers)
 
 
 def lock(work: Work, number: int) -> Script:

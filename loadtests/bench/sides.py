@@ -34,6 +34,8 @@ ETCD_OFFSET, ETCD_PEER_OFFSET, BARE_OFFSET = 20, 40, 60
 ETCD_QUOTA_BYTES = 8 << 30
 """The default, 2 GiB, would end runs with large values."""
 MIB = 1 << 20
+CORES = sorted(os.sched_getaffinity(0)) if hasattr(os, "sched_setaffinity") else []
+"""That this process had to choose among when it began."""
 
 
 def cpu_s(pids: Sequence[int]) -> float:
@@ -60,12 +62,11 @@ def cores_of_members(is_apart: bool) -> Iterator[None]:
     if not is_apart:
         yield
         return
-    usable = sorted(os.sched_getaffinity(0)) if hasattr(os, "sched_setaffinity") else []
-    if len(usable) < 2:
+    if len(CORES) < 2:
         sys.exit("--apart takes two cores that this process may choose among, and there are not; nothing was measured")
-    os.sched_setaffinity(0, usable[:-1])
+    os.sched_setaffinity(0, CORES[:-1])
     yield
-    os.sched_setaffinity(0, usable[-1:])
+    os.sched_setaffinity(0, CORES[-1:])
 
 
 @dataclass

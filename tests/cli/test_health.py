@@ -75,9 +75,7 @@ def test_one_that_does_not_answer_is_5() -> None:
     assert f"{gone} is not ready: does not answer" in ended.stderr
 
 
-@pytest.mark.parametrize(
-    "address", ["https://127.0.0.1:7001", "http://127.0.0.1:99999", "http://n1:7001/v1", "http://"]
-)
+@pytest.mark.parametrize("address", ["ftp://127.0.0.1:7001", "http://127.0.0.1:99999", "http://n1:7001/v1", "http://"])
 def test_what_is_no_nodes_address_is_a_mistake_of_the_caller(address: str) -> None:
     ended = health(address)
 

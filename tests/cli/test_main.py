@@ -54,9 +54,10 @@ def test_every_option_is_an_environment_variable_too() -> None:
         for parameter in command.params
         if isinstance(parameter, click.Option) and parameter.envvar is None
     }
+    credentials = {"--token", "--token-file", "--ca", "--cert", "--key"}  # the client reads their variables
     mute.remove("cluster recover --accept-data-loss")
     assert {option for option in mute if option.endswith(" --file")} == {"put --file", "get --file"}
-    assert {option.rpartition(" ")[2] for option in mute} == {"--endpoints", "-o", "--version", "--file"}
+    assert {option.rpartition(" ")[2] for option in mute} == {"--endpoints", "-o", "--version", "--file", *credentials}
 
 
 def test_serve_has_an_option_for_every_setting() -> None:

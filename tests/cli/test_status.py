@@ -6,6 +6,7 @@ import asyncio
 from typing import Any
 
 from kvstore.cli.cluster import Sighting, ask_everybody, mixed_protocols, purges_held_back
+from kvstore.client.over_http.nodes import Nodes
 from kvstore.errors import NoNodeReachable
 
 
@@ -33,6 +34,8 @@ def test_it_names_those_who_have_still_to_be_upgraded() -> None:
 
 class Reached:
     """A client that reaches nodes at some addresses, all of which call themselves by the same, useless one."""
+
+    endpoint_at = Nodes.endpoint_at
 
     def __init__(self, endpoints: tuple[str, ...], nodes: dict[str, str]) -> None:
         self.endpoints, self.nodes = endpoints, nodes

@@ -31,7 +31,7 @@ REFUSED = {
     "h:x": "write HOST:PORT",
     "h:0": "write HOST:PORT",
     "http://h:65536": "write HOST:PORT",
-    "ftp://h:1": "write http:// before the host",
+    "ftp://h:1": "write https:// or http:// before the host",
     "http:/h:1": "no path",
     "http://h:1/v1/kv": "no path",
     "http://h:1?a=b": "no path, query",

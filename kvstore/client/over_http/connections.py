@@ -1,6 +1,6 @@
 """A client's connections: one request to one node, and what is known where no answer came.
 
-    NoNodeReachable                 nothing was sent: no connection came about
+    NoNodeReachable                 nothing was sent, or read: no connection came about, or TLS was refused
     OutcomeUnknown                  a write was sent, and may be applied
     ReadFailed, ReadTimedOut        a read was sent, and its answer broke off, or did not come in time
 
@@ -27,6 +27,8 @@ import orjson
 from yarl import URL
 
 from kvstore.addresses import parse_endpoints, without_user
+from kvstore.client.credentials import NOBODY, Credentials
+from kvstore.client.tls_faults import handshake_fault, tls_fault
 from kvstore.client.unpatched import unpatched
 from kvstore.errors import KvstoreError, NoNodeReachable, OutcomeUnknown, ReadFailed, ReadTimedOut
 
@@ -37,6 +39,8 @@ if TYPE_CHECKING:
 
 CONNECT_TIMEOUT_S, CONNECT_TIMEOUT_AMONG_S = 1.0, 0.6
 """A node of a healthy network accepts within milliseconds; where there are others, the next is soon a better bet."""
+LAST_WORD_S = 0.1
+"""For the event loop to read what has come already."""
 KEPT_S = 4.0
 """How long a connection is kept idle: the more hasty of servers and proxies close theirs after five seconds."""
 KEEP_ALIVE = {"TCP_KEEPIDLE": 10, "TCP_KEEPINTVL": 5, "TCP_KEEPCNT": 3}
@@ -45,9 +49,10 @@ READS = frozenset({"GET", "HEAD"})
 NODES_PORT = 7001
 """Of the first node, unless it is told another."""
 NO_HTTP = (
-    "what listens there does not speak plain HTTP: it is another program, a proxy that wants https://, or a port that "
+    "what listens there does not speak plain HTTP: it is another program, one that wants https://, or a port that "
     "nodes keep for their peers"
 )
+IF_NO_TLS = "if it speaks no TLS, write http:// in place of https://"
 _HUNG_UP = getattr(select, "POLLRDHUP", 0)  # Linux; elsewhere POLLHUP, which is always told, says nearly as much
 _PLAIN = {"Accept-Encoding": "identity"}  # a value's bytes come as they are
 
@@ -73,11 +78,13 @@ class NodeAnswer:
 class Connections:
     """To the nodes at some addresses. Use them on one event loop."""
 
-    def __init__(self, endpoints: str | Iterable[str]) -> None:
-        """Raises what parse_endpoints does."""
-        self._urls = {without_user(url): url for url in parse_endpoints(endpoints)}
-        """With user and password, for a proxy that asks for them."""
+    def __init__(self, endpoints: str | Iterable[str], credentials: Credentials = NOBODY) -> None:
+        """Raises what parse_endpoints does, and ValueError for a file that is of no use."""
+        self._urls = {without_user(url): url for url in parse_endpoints(endpoints, credentials.scheme)}
+        """With user and password, for a proxy that asks for them: they take the place of the token."""
         self.endpoints = tuple(self._urls)
+        credentials.check(self.endpoints)
+        self._credentials = credentials
         self._let_go: Callable[[], object] = lambda: None
 
     def open(self) -> None:
@@ -113,16 +120,20 @@ class Connections:
         *,
         headers: Mapping[str, str] = MappingProxyType({}),
         body: bytes = b"",
+        with_token: bool = True,
     ) -> NodeAnswer:
         """Sends one request, once. target: path and query, percent-encoded. Raises what stands above."""
         # Half, so that a connection which does not come about is never taken for an answer that does not.
         connect_s = CONNECT_TIMEOUT_S if len(self.endpoints) == 1 else CONNECT_TIMEOUT_AMONG_S
         limits = aiohttp.ClientTimeout(total=timeout_s, sock_connect=min(connect_s, timeout_s / 2))
+        url = self._urls.get(endpoint, endpoint)
+        who = self._credentials.headers() if with_token and url == endpoint else {}
         try:
             async with self._session.request(
                 method,
-                URL(self._urls.get(endpoint, endpoint) + target, encoded=True),
-                headers={**_PLAIN, **headers},
+                URL(url + target, encoded=True),
+                headers={**_PLAIN, **who, **headers},
+                ssl=self._credentials.context() if url.startswith("https:") else True,
                 data=body or None,
                 timeout=limits,
                 allow_redirects=False,
@@ -144,16 +155,19 @@ async def _once(request: aiohttp.ClientRequest, handler: aiohttp.ClientHandlerTy
     try:
         return await handler(request)
     except aiohttp.ClientSSLError as error:
-        raise NoNodeReachable(why_not_connected(error, request.url), is_lasting=True) from error
+        raise NoNodeReachable(handshake_fault(error.__cause__) + hints(request.url), is_lasting=True) from error
     except aiohttp.ClientConnectorError as error:
         raise NoNodeReachable(why_not_connected(error, request.url)) from error
     except aiohttp.ConnectionTimeoutError as error:
-        raise NoNodeReachable(f"not connected in time{hints(request.url)}") from error
+        if_plain = f"; {IF_NO_TLS}" if request.is_ssl() else ""
+        raise NoNodeReachable(f"not connected in time{if_plain}{hints(request.url)}") from error
     except TimeoutError:  # an OSError too, but ask() knows the time that was given
         raise
     except aiohttp.ClientResponseError as error:
         raise _lost(request.method, NO_HTTP) from error
     except (aiohttp.ClientError, OSError) as error:
+        if fault := tls_fault(error):
+            raise NoNodeReachable(fault, is_lasting=True) from error
         raise _lost(request.method, str(error) or type(error).__name__) from error
 
 
@@ -172,21 +186,36 @@ class _Connector(aiohttp.TCPConnector):
                 connection = await super().connect(req, traces, timeout)
             except RuntimeError as error:  # the interpreter is about to end, and looks up no names any more
                 raise NoNodeReachable(str(error)) from error
-            assert connection.transport is not None
+            if connection.transport is None or connection.transport.is_closing():
+                raise await _hung_up(connection)
             number = connection.transport.get_extra_info("socket").fileno()
             is_new = number in self._unused
             self._unused.discard(number)
             # Of a new connection something may be heard before anything is said: it is no node's, and is told as such.
             if not _is_told(number, _HUNG_UP if is_new else _HUNG_UP | select.POLLIN):
                 return connection
-            connection.close()
             if is_new:
-                raise NoNodeReachable("it closed the connection before anything was sent", is_there=True)
+                raise await _hung_up(connection)
+            connection.close()
 
     def _new_socket(self, address: aiohttp.AddrInfoType) -> socket.socket:
         made = kept_alive_socket(address)
         self._unused.add(made.fileno())
         return made
+
+
+async def _hung_up(connection: Connection) -> NoNodeReachable:
+    """Of a new connection that the other end has closed. Its last word may be an alert of TLS, which says why."""
+    assert connection.protocol is not None
+    try:
+        async with asyncio.timeout(LAST_WORD_S):
+            await connection.protocol.read()
+    except (aiohttp.ClientError, aiohttp.EofStream, OSError) as error:
+        if fault := tls_fault(error):
+            return NoNodeReachable(fault, is_lasting=True)
+    finally:
+        connection.close()
+    return NoNodeReachable("it closed the connection before anything was sent", is_there=True)
 
 
 def kept_alive_socket(address: aiohttp.AddrInfoType) -> socket.socket:
@@ -206,12 +235,8 @@ def kept_alive_socket(address: aiohttp.AddrInfoType) -> socket.socket:
 
 def why_not_connected(error: aiohttp.ClientConnectorError, url: URL) -> str:
     """Why no connection came about, and what may be wrong with the address."""
-    if isinstance(error, aiohttp.ClientConnectorCertificateError):
-        return (
-            f"its certificate is not trusted ({error.certificate_error}); SSL_CERT_FILE names a file of those that are"
-        )
-    if isinstance(error, aiohttp.ClientConnectorSSLError):
-        why = f"it does not speak TLS ({getattr(error.os_error, 'reason', None) or error.os_error})"
+    if url.scheme == "https" and isinstance(error.os_error, ConnectionResetError):
+        why = f"it hung up in the TLS handshake; {IF_NO_TLS}"
     elif isinstance(error, aiohttp.ClientConnectorDNSError) or isinstance(error.os_error, socket.gaierror):
         why = f"no address is known for the name {error.host!r}"
     else:
@@ -221,12 +246,9 @@ def why_not_connected(error: aiohttp.ClientConnectorError, url: URL) -> str:
 
 def hints(url: URL) -> str:
     """What may be wrong with an address at which no node was found."""
-    told = ""
-    if url.scheme == "https":
-        told = "; nodes speak plain HTTP, so write http:// in place of https://, unless a proxy with TLS stands there"
     if url.explicit_port is None:
-        told += f"; no port was given, so {url.port} was asked, and a node's is {NODES_PORT} unless it was told another"
-    return told
+        return f"; no port was given, so {url.port} was asked, and a node's is {NODES_PORT} unless it was told another"
+    return ""
 
 
 # ----------------------------------------------------------------------------------------------------------------------

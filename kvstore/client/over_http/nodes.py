@@ -31,6 +31,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 from urllib.parse import quote, urlencode
 
+from kvstore.client.credentials import NOBODY, Credentials
 from kvstore.client.over_http.answers import error_of_fields, fields_of, read
 from kvstore.client.over_http.connections import READS, Connections, NodeAnswer
 from kvstore.client.over_http.signs_of_life import QUIET_S, SignsOfLife
@@ -39,6 +40,7 @@ from kvstore.durations import duration_text
 from kvstore.errors import (
     KvstoreError,
     NoNodeReachable,
+    NotAllowed,
     NotApplied,
     OutcomeUnknown,
     Overloaded,
@@ -123,6 +125,7 @@ class Nodes:
     def __init__(
         self,
         endpoints: str | Iterable[str],
+        credentials: Credentials = NOBODY,
         *,
         routing: bool = False,
         is_patient: bool = True,
@@ -131,9 +134,9 @@ class Nodes:
         """routing: whether a request begins at the node that spares the others work. is_patient: whether nodes that
         could not help are asked again while there is time; else each is asked once.
 
-        Raises what parse_endpoints does.
+        Raises what Connections do.
         """
-        self._connections = Connections(endpoints)
+        self._connections = Connections(endpoints, credentials)
         self.endpoints = self._connections.endpoints
         self.is_patient, self.random = is_patient, source or random.Random()
         self._routing = routing and len(self.endpoints) > 1
@@ -203,6 +206,10 @@ class Nodes:
 
     # -- whom to ask -----------------------------------------------------------------------------------------------
 
+    def endpoint_at(self, address: str) -> str:
+        """Of a HOST:PORT that a node has told. Who was given an endpoint with TLS asks no other without."""
+        return f"{'https' if any(one.startswith('https:') for one in self.endpoints) else 'http'}://{address}"
+
     def route_of(self, request: Request) -> Destination | None:
         """Where it wants to go, see kvstore/routing; None for a client that does not route."""
         asked = (request.method, request.path, request.query, request.headers)
@@ -242,9 +249,12 @@ class Nodes:
             self._router.failed(endpoint)
 
     async def _why_silent(self, endpoint: str, timeout_s: float) -> str | None:
-        """None when the node there answers in time, whatever it says, or hangs up."""
+        """None when the node there answers in time, whatever it says, or hangs up.
+
+        It is shown no token: over a wrong one it would take its time.
+        """
         try:
-            self._note_stopping(await self._connections.ask(endpoint, "GET", LIVE, timeout_s))
+            self._note_stopping(await self._connections.ask(endpoint, "GET", LIVE, timeout_s, with_token=False))
         except ReadFailed as error:
             return str(error) if isinstance(error, ReadTimedOut) else None
         except NoNodeReachable as error:  # one with no room for more hangs up; a wrong address is told by the request
@@ -393,7 +403,7 @@ class _Tries:
         if not may_go_on:
             if self._was_lost and request.done_if is not None and isinstance(error, request.done_if):
                 raise AppliedBefore from error
-            if self._was_lost and request.unknown_if is not None and isinstance(error, request.unknown_if):
+            if self._was_lost and isinstance(error, (NotAllowed, request.unknown_if or ())):
                 detail = f"An answer was lost, and what it was to may be applied: asked again, a node said: {error}"
                 raise OutcomeUnknown(detail, **error.fields) from error
             raise self._in_words(error)

@@ -18,6 +18,7 @@ from msgspec import convert
 from kvstore.addresses import parse_endpoints
 from kvstore.client import values
 from kvstore.client.arguments import bytes_of
+from kvstore.client.credentials import NOBODY, Credentials
 from kvstore.client.over_http import answers
 from kvstore.client.over_http.answers import Reader, Result, error_of_fields
 from kvstore.client.over_http.connections import NodeAnswer
@@ -39,6 +40,7 @@ class HttpStore:
     def __init__(
         self,
         endpoints: str | Iterable[str],
+        credentials: Credentials = NOBODY,
         *,
         timeout_s: float = TIMEOUT_S,
         source: random.Random | None = None,
@@ -47,10 +49,10 @@ class HttpStore:
     ) -> None:
         """routing: see connect(). may_repeat: whether it does no harm when a write of a key is applied twice.
 
-        Raises what parse_endpoints does.
+        Raises what Nodes do.
         """
-        self._endpoints = parse_endpoints(endpoints)
-        self._nodes = Nodes(self._endpoints, routing=routing, source=source)
+        self._endpoints, self._credentials = parse_endpoints(endpoints, credentials.scheme), credentials
+        self._nodes = Nodes(self._endpoints, credentials, routing=routing, source=source)
         self.timeout_s, self._routing, self._may_repeat = timeout_s, routing, may_repeat
         self._turns: WeakKeyDictionary[object, tuple[str, int]] = WeakKeyDictionary()
         """By caller: the key at which another wrote before him, and what he was told for his next try there."""
@@ -58,7 +60,7 @@ class HttpStore:
     def __reduce__(self) -> tuple[Any, ...]:
         """Pickles as what it was made of, for a process that is given it: connections are each process's own."""
         made_so = partial(HttpStore, timeout_s=self.timeout_s, routing=self._routing, may_repeat=self._may_repeat)
-        return made_so, (self._endpoints,)
+        return made_so, (self._endpoints, self._credentials)
 
     async def open(self) -> None:
         """Nothing is sent before the first call."""

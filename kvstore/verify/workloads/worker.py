@@ -22,6 +22,7 @@ from itertools import count
 from typing import Any, Generic, TypeVar
 
 from kvstore.client.asynchronous import AsyncClient
+from kvstore.client.credentials import NOBODY, Credentials
 from kvstore.client.over_http.nodes import Nodes
 from kvstore.client.over_http.store import HttpStore
 from kvstore.client.values import Consistency
@@ -83,6 +84,8 @@ class Worker:
         dice: random.Random,
         timeout_s: float,
         weak_copies: int = 1,
+        *,
+        credentials: Credentials = NOBODY,
     ) -> None:
         """endpoints: whom to ask, in this order; node: the name of the only one, None where there are several.
 
@@ -91,7 +94,7 @@ class Worker:
         self._journal, self._workload = journal, workload
         self.node, self.dice, self._weak_copies = node, dice, weak_copies
         self.process = next(journal.numbers)
-        self.store = HttpStore(endpoints, timeout_s=timeout_s, source=dice)
+        self.store = HttpStore(endpoints, credentials, timeout_s=timeout_s, source=dice)
         self.client = AsyncClient(self.store)
         self.memory: dict[str, Any] = {}
         """What the workload wants to remember of this worker."""

@@ -1,0 +1,172 @@
+"""Whom a client trusts, and how it shows who it is: the one place that makes its SSL context and its header.
+
+Files are read again when they change. While what is there is of no use, such as a new certificate beside the old key,
+what was read before stays in use.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import ssl
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from dataclasses import astuple, dataclass
+from functools import cached_property
+from pathlib import Path
+from typing import Any, Generic, NoReturn, TypeVar
+
+from kvstore.settings.files import read_text, read_token, shown_path
+from kvstore.settings.values import bare
+
+File = str | os.PathLike[str]
+Made = TypeVar("Made")
+
+VARIABLES = {name: f"KVSTORE_{name.upper()}" for name in ("token", "token_file", "ca", "cert", "key")}
+
+
+def ways_to_give(name: str) -> str:
+    """For advice: the flag, the variable and the argument."""
+    return f"--{name.replace('_', '-')}, {VARIABLES[name]} or {name}="
+
+
+@dataclass(frozen=True, repr=False)
+class Credentials:
+    """A token, and the names of files. Empty is what was not given."""
+
+    token: str = ""
+    token_file: str = ""
+    ca: str = ""
+    """The authorities that nodes' certificates are of; the system's if empty."""
+    cert: str = ""
+    key: str = ""
+    """Of `cert`, unless it stands in that file."""
+
+    @classmethod
+    def of(cls, environ: Mapping[str, str], **given: File | None) -> Credentials:
+        """What is given, and for what is None what the environment says. Raises ValueError, TypeError."""
+        said = {name: bare(os.fsdecode(text)) for name, text in given.items() if text is not None}
+        if "token" in said or "token_file" in said:
+            said = {"token": "", "token_file": ""} | said
+        said = {name: bare(environ.get(variable, "")) for name, variable in VARIABLES.items()} | said
+        token = said.pop("token")
+        if not re.fullmatch("[!-~]*", token):
+            raise ValueError("the token (KVSTORE_TOKEN or token=) must be one word of ASCII characters: give it alone")
+        files = {name: _whole_path(text) for name, text in said.items()}
+        if file := files["token_file"]:
+            held = _token_in(file)
+            if token and token != held:
+                raise ValueError(
+                    "a token and the file of another are given (KVSTORE_TOKEN, KVSTORE_TOKEN_FILE): give one"
+                )
+            token, files["token_file"] = ("", file) if os.path.isfile(file) else (held, "")  # a pipe is read once
+        return cls(token, **files)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Pickles without what was made of the files."""
+        return type(self), astuple(self)
+
+    @property
+    def scheme(self) -> str:
+        """Of addresses that name none."""
+        return "https" if self.ca or self.cert else "http"
+
+    def variables(self) -> dict[str, str]:
+        """The same as an environment, for a process that is started."""
+        return {variable: getattr(self, name) for name, variable in VARIABLES.items() if getattr(self, name)}
+
+    def check(self, endpoints: Iterable[str]) -> None:
+        """Raises ValueError where a file that these endpoints need is of no use."""
+        self.headers()
+        if any(endpoint.startswith("https:") for endpoint in endpoints):
+            self.context()
+
+    def headers(self) -> dict[str, str]:
+        """What says who asks. Raises ValueError, but never after it has once succeeded."""
+        token = self._token.now() if self.token_file else self.token
+        return {"Authorization": f"Bearer {token}"} if token else {}
+
+    def context(self) -> ssl.SSLContext:
+        """For https. Raises likewise."""
+        return self._context.now()
+
+    @cached_property
+    def _token(self) -> _Renewed[str]:
+        return _Renewed(lambda: _token_in(self.token_file), self.token_file)
+
+    @cached_property
+    def _context(self) -> _Renewed[ssl.SSLContext]:
+        return _Renewed(self._new_context, self.ca, self.cert, self.key)
+
+    def _new_context(self) -> ssl.SSLContext:
+        with _reading("ca", self.ca):
+            context = ssl.create_default_context(cadata=_certificates_in(self.ca) if self.ca else None)
+        context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # what is named as trusted is, be it no root
+        if self.cert:
+            with _reading("cert", self.cert):
+                os.close(os.open(self.cert, os.O_RDONLY))  # OpenSSL does not say which file it can't read
+            with _reading("key" if self.key else "cert", self.key or self.cert):
+                _show_certificate(context, self.cert, self.key)
+        elif self.key:
+            raise ValueError(f"a private key is given without its certificate: name that with {ways_to_give('cert')}")
+        return context
+
+
+NOBODY = Credentials()
+
+
+class _Renewed(Generic[Made]):
+    """What is made of some files."""
+
+    def __init__(self, make: Callable[[], Made], *files: str) -> None:
+        self._make, self._files = make, list(filter(os.path.isfile, files))
+        self._seen, self._made = self._stamps(), make()
+
+    def now(self) -> Made:
+        with suppress(OSError, ValueError):
+            if (stamps := self._stamps()) != self._seen:
+                self._seen = stamps
+                self._made = self._make()
+        return self._made
+
+    def _stamps(self) -> list[tuple[int, int, int]]:
+        return [(one.st_ino, one.st_size, one.st_ctime_ns) for one in map(os.stat, self._files)]
+
+
+def _whole_path(text: str) -> str:
+    """One that holds when the program changes its folder. What is not there stays as it is: it may be a secret."""
+    path = os.path.expanduser(text)
+    return str(Path(path).absolute()) if os.path.exists(path) else text
+
+
+@contextmanager
+def _reading(name: str, file: str) -> Iterator[None]:
+    try:
+        yield
+    except (OSError, ValueError) as error:
+        why = getattr(error, "strerror", None) or error
+        raise ValueError(f"{shown_path(file)} can't be used as the file of {ways_to_give(name)} ({why})") from None
+
+
+def _token_in(file: str) -> str:
+    with _reading("token_file", file):
+        return read_token(Path(file))
+
+
+def _certificates_in(file: str) -> str:
+    with suppress(ValueError):
+        if found := re.findall("-----BEGIN CERTIFICATE-----[^-]+-----END CERTIFICATE-----", read_text(Path(file))):
+            return "\n".join(found).encode("ascii").decode()
+    raise ValueError("it holds no certificate in PEM")
+
+
+def _show_certificate(context: ssl.SSLContext, cert: str, key: str) -> None:
+    def ask_nobody() -> NoReturn:
+        raise ValueError("the key has a passphrase; `openssl pkey -in FILE -out NEW` takes it off")
+
+    try:
+        context.load_cert_chain(cert, key or None, ask_nobody)
+    except ssl.SSLError as error:
+        if error.reason in {"KEY_VALUES_MISMATCH", "NO_CERTIFICATE_ASSIGNED"}:
+            raise ValueError(f"the key does not belong to the certificate in {cert}") from None
+        raise ValueError("--cert takes a certificate and --key its private key, both in PEM") from None
