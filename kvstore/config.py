@@ -18,6 +18,7 @@ from kvstore.settings import SETTINGS, NodeConfig, Setting
 from kvstore.settings.files import read_toml, shown_path
 from kvstore.settings.values import bare
 from kvstore.storage.sqlite.folder import DATABASE_NAME
+from kvstore.tls.files import FLAGS, files_by_port
 
 __all__ = ["Address", "ConfigError", "MemberAddress", "NodeConfig", "load_config"]
 
@@ -28,6 +29,14 @@ _OTHERS = re.compile(
     r"KVSTORE_(ENDPOINTS|CA|CERT|KEY|TOKEN(_FILE)?|LOCK_TOKEN|CONFIG|TEST_.*|(.+_)?(SERVICE_(HOST|PORT).*|PORT(_\d+_.*)?))"
 )
 """Variables of the client, of `serve` itself, of tests, and those that Kubernetes makes for a service `kvstore`."""
+_NEEDS = {
+    "tls_key": ("tls_cert",),
+    "tls_client_ca": ("tls_cert",),
+    "peer_tls_ca": ("tls_cert", "peer_tls_cert"),
+    "peer_tls_cert": ("peer_tls_ca",),
+    "peer_tls_key": ("peer_tls_cert",),
+}
+"""Settings that would protect nothing without one of these others."""
 _BY_NAME = {setting.name: setting for setting in SETTINGS}
 
 
@@ -52,7 +61,7 @@ def load_config(
     values = _parse_all(flags, environ, file, str(toml_file), faults)
     # Those between settings, each of which is right by itself; nothing is said of settings that are missing.
     faults += _joining(values) if values.get("join") else _membership(values)
-    faults += [*_exposure(values), *_collision(values), *_haste(values)]
+    faults += [*_exposure(values), *_certificates(values), *_collision(values), *_haste(values)]
     if faults:
         raise ConfigError(faults)
     values["cluster_secret"] = values.pop("cluster_secret_file")
@@ -199,17 +208,47 @@ def _exposure(values: Mapping[str, Any]) -> list[str]:
     faults = []
     flag = "--peer-listen" if values.get("peer_listen") else "--peer"
     peer, http = values.get("peer_listen") or values.get("peer"), values.get("http")
-    if peer and not peer.is_loopback and values.get("cluster_secret_file") == b"":
+    has_peer_tls = values.get("peer_tls_ca") and not values.get("allow_plaintext")
+    if peer and not peer.is_loopback and values.get("cluster_secret_file") == b"" and not has_peer_tls:
         faults.append(
             f"{flag} is {peer}, which others can reach, and there is no secret: "
-            "give every node the same --cluster-secret-file, or listen on 127.0.0.1"
+            "give every node the same --cluster-secret-file, or --peer-tls-ca without --allow-plaintext, "
+            "or listen on 127.0.0.1"
         )
-    if http and not http.is_loopback and values.get("allow_insecure") is False:
+    if http and not http.is_loopback and values.get("allow_insecure") is False and (lacks := _lacks(values)):
         faults.append(
-            f"--http is {http}, which others can reach, and HTTP has no authentication yet: "
-            "listen on 127.0.0.1, or say --allow-insecure if the network keeps strangers out"
+            f"--http is {http}, which others can reach, and HTTP {lacks}: "
+            "mend that, listen on 127.0.0.1, or say --allow-insecure if the network keeps strangers out"
         )
     return faults
+
+
+def _lacks(values: Mapping[str, Any]) -> str:
+    """What keeps HTTP from being fit for a shared network. A setting that can't be read has been told of."""
+    given = {name for name in _BY_NAME if values.get(name, True)}
+    lacks = {
+        "has no authentication (--root-token-file, --tls-client-ca)": not given & {"root_token_file", "tls_client_ca"},
+        "has no TLS (--tls-cert; see `kvstore certs`)": "tls_cert" not in given,
+        "is served in the clear, too (--allow-plaintext)": values.get("allow_plaintext"),
+    }
+    return " and ".join(words for words, is_so in lacks.items() if is_so)
+
+
+def _certificates(values: Mapping[str, Any]) -> list[str]:
+    faults = [
+        f"{_BY_NAME[name].flag} has no effect without {' or '.join(_BY_NAME[one].flag for one in needs)}: give both"
+        for name, needs in _NEEDS.items()
+        if values.get(name) and not any(values.get(one, True) for one in needs)
+    ]
+    found: dict[str, str] = {}  # both ports may have the same files
+    for port, files in files_by_port(values.get).items():
+        from kvstore.tls.credentials import load  # noqa: PLC0415 - only who has TLS pays for it
+
+        try:
+            load(files)
+        except ValueError as fault:
+            found.setdefault(str(fault), f"{FLAGS[port]}: {fault}")
+    return [*faults, *found.values()]
 
 
 def _haste(values: Mapping[str, Any]) -> list[str]:

@@ -28,6 +28,7 @@ from kvstore.cluster.link.frames import (
     decode_replies,
     decode_requests,
     encode,
+    framed,
     size_of,
 )
 from kvstore.cluster.link.handshake import (
@@ -35,6 +36,8 @@ from kvstore.cluster.link.handshake import (
     HANDSHAKE_S_MAX,
     HTTP_METHODS,
     NONCE_BYTES,
+    TLS_ONLY,
+    TLS_UNEXPECTED,
     WRONG_SECRET,
     Hello,
     Identity,
@@ -49,6 +52,7 @@ from kvstore.cluster.link.handshake import (
     mismatch,
     prove,
 )
+from kvstore.cluster.link.tls import FIRST_BYTES, Accepted, TlsFailed, TlsLayer, connect
 from kvstore.cluster.membership.topology import Member, Topology, encode_topology
 from kvstore.cluster.protocol.messages import Answer, Lost, Reply, Request, WrongEpoch, has_more
 from kvstore.cluster.tasks import safely
@@ -84,6 +88,7 @@ OnAnswer = Callable[[int, Answer], None]
 LOST_UNSENT, LOST_SENT = Lost(sent=False), Lost(sent=True)
 Decided = Callable[[str | None], None]
 """To be called with the reason to refuse a peer, or None."""
+RENEWED = "another connection has taken its place"
 log = structlog.get_logger()
 
 
@@ -181,7 +186,10 @@ class Dialler:
         self._said = ""
         log.info("connected to peer", peer=self.peer.name)
         try:
-            return await self._until_ended(connection)
+            while (reason := await self._ended_soon(connection)) is None:
+                if isinstance(connection.transport, TlsLayer) and connection.transport.is_outdated:
+                    connection = self._connection = await self._renewed(connection)
+            return reason
         except asyncio.CancelledError:
             connection.fail("this node stops")
             raise
@@ -191,32 +199,38 @@ class Dialler:
 
     async def _shake_hands(self, connection: _Outgoing, timeout_s: float) -> str | None:
         """Connects and greets; why that failed, if it did."""
-        loop = asyncio.get_running_loop()
         try:
             async with asyncio.timeout(timeout_s):
-                await loop.create_connection(lambda: connection, self.peer.peer_host, self.peer.peer_port)
+                await connect(connection, self.peer.peer_host, self.peer.peer_port, self._home.tls)
                 await connection.ready
         except TimeoutError:
             connection.fail("it did not answer the handshake in time")
             return "it did not answer the handshake in time"
+        except (ProtocolError, TlsFailed) as error:
+            return str(error)
         except (OSError, ValueError) as error:  # ValueError: a host name that can't be one
             said = getattr(error, "strerror", None) or str(error)
             return f"{said}; is it running at {self.peer.peer_host}:{self.peer.peer_port}?"
-        except ProtocolError as error:
-            return str(error)
         except asyncio.CancelledError:
             connection.fail("this node stops")
             raise
         return None
 
-    async def _until_ended(self, connection: _Outgoing) -> str:
-        """Why the connection ended; ends it when nothing has come over it for too long."""
-        while True:
-            waited, _ = await asyncio.wait([connection.ended], timeout=SILENCE_S_MAX / 10)
-            if waited:
-                return connection.ended.result()
-            if self._home.clock.monotonic_s() - connection.heard_s > SILENCE_S_MAX:
-                connection.fail(f"nothing was heard for {SILENCE_S_MAX:.0f} s")
+    async def _ended_soon(self, connection: _Outgoing) -> str | None:
+        """Why the connection ended, if it does in a moment; ends it when nothing has come over it for too long."""
+        await asyncio.wait([connection.ended], timeout=SILENCE_S_MAX / 10)
+        if self._home.clock.monotonic_s() - connection.heard_s > SILENCE_S_MAX:
+            connection.fail(f"nothing was heard for {SILENCE_S_MAX:.0f} s")
+        return connection.ended.result() if connection.ended.done() else None
+
+    async def _renewed(self, old: _Outgoing) -> _Outgoing:
+        """A connection under the certificates of now, if one can be had. The old one still brings its answers."""
+        new = _Outgoing(self)
+        if await self._shake_hands(new, HANDSHAKE_S_MAX) is not None:
+            return old
+        old.retire()
+        log.info("connected to peer anew, for certificates have changed", peer=self.peer.name)
+        return new
 
 
 class _Outgoing(FramedConnection):
@@ -234,7 +248,7 @@ class _Outgoing(FramedConnection):
         self.outbox: Outbox[Request | Raw] = Outbox(self._send)
         self._told: Topology | None = None
         self._hello: Hello | None = None
-        self.is_ready = False
+        self.is_ready = self._is_retired = False
         self.heard_s = self._home.clock.monotonic_s()
         """When something came last, by the monotonic clock."""
         self.ready: asyncio.Future[None] = loop.create_future()
@@ -265,6 +279,14 @@ class _Outgoing(FramedConnection):
             on_answer = self._in_flight.get(number) if has_more(reply) else self._in_flight.pop(number, None)
             if on_answer is not None:
                 safely(on_answer, slot, reply)
+        if self._is_retired and not self._in_flight:
+            self.fail(RENEWED)
+
+    def retire(self) -> None:
+        """It is given nothing more, and ends when all is answered, or has had its time."""
+        self._is_retired = True
+        self.outbox.flush()
+        asyncio.get_running_loop().call_later(SILENCE_S_MAX if self._in_flight else 0, self.fail, RENEWED)
 
     def _greet(self, frame: bytes | bytearray) -> None:
         greeting, hello, dialler = decode_greeting(frame), self._hello, self._dialler
@@ -279,6 +301,7 @@ class _Outgoing(FramedConnection):
             return
         if not isinstance(greeting, Welcome) or self.identity is not None:
             raise ProtocolError("it broke the order of the handshake")
+        self.check_certificate(greeting.identity.name)
         said = (hello, greeting.identity, greeting.nonce)
         reason = mismatch(hello.identity, greeting.identity)
         if reason is None and greeting.identity.name != dialler.peer.name:
@@ -358,7 +381,16 @@ class Listener:
 
     async def start(self, host: str, port: int) -> None:
         """Listens. Raises OSError when the address can't be had."""
-        self._server = await asyncio.get_running_loop().create_server(lambda: _Incoming(self), host, port)
+        self._server = await asyncio.get_running_loop().create_server(self._accept, host, port)
+
+    def _accept(self) -> asyncio.Protocol:
+        tls = self._home.tls
+        return _Incoming(self) if tls is None else Accepted(tls, _Incoming(self), self._refusal_of_plaintext)
+
+    def _refusal_of_plaintext(self, data: bytes) -> bytes:
+        if data.startswith(HTTP_METHODS):
+            return misdirected(self._home.identity(), self._home.http_scheme)
+        return framed(encode_greeting(Rejected(TLS_ONLY)))
 
     async def stop(self) -> None:
         """Closes the address and all connections."""
@@ -419,8 +451,10 @@ class _Incoming(FramedConnection):
     def data_received(self, data: bytes) -> None:
         if self._hello is None and data.startswith(HTTP_METHODS) and self.transport is not None:
             self._listener.log_closed(self._peer, self.transport.get_extra_info("peername"), "it speaks HTTP")
-            self.transport.write(misdirected(self._home.identity()))
+            self.transport.write(misdirected(self._home.identity(), self._home.http_scheme))
             self.close()
+        elif self._hello is None and not self._buffer and data.startswith(FIRST_BYTES):
+            self.fail(TLS_UNEXPECTED)
         else:
             super().data_received(data)
 
@@ -449,6 +483,7 @@ class _Incoming(FramedConnection):
         greeting, home = decode_greeting(frame), self._home
         if isinstance(greeting, Hello) and self._hello is None:
             self._peer = greeting.identity.name
+            self.check_certificate(self._peer)
             mine = home.identity()
             reason = mismatch(mine, greeting.identity)
             if reason is None and greeting.dialled != mine.name:
@@ -461,6 +496,8 @@ class _Incoming(FramedConnection):
             self.send_frame(encode_greeting(Welcome(mine, self._nonce, proof)))
         elif isinstance(greeting, Proof) and self._hello is not None and self._mine is not None:
             self._check_proof(greeting, self._hello, self._mine)
+        elif isinstance(greeting, Rejected) and self._hello is not None:
+            raise ProtocolError(f"it refused: {greeting.reason!r:.500}")
         else:
             raise ProtocolError("it broke the order of the handshake")
 

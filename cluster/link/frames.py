@@ -17,7 +17,8 @@ from typing import Any, Generic, TypeVar, cast
 import msgspec
 
 from kvstore.cluster.clock import Clock
-from kvstore.cluster.link.handshake import Identity
+from kvstore.cluster.link.handshake import Identity, Rejected, encode_greeting
+from kvstore.cluster.link.tls import Tls, TlsLayer
 from kvstore.cluster.membership.topology import Member, Topology, decode_topology, encode_topology
 from kvstore.cluster.protocol.changes import Merge
 from kvstore.cluster.protocol.messages import (
@@ -131,6 +132,8 @@ class Home:
 
     identity: Callable[[], Identity]
     secret: bytes
+    tls: Tls | None = None
+    http_scheme: str = "http"
     clock: Clock
     random: Random
     topology: Callable[[], Topology]
@@ -237,7 +240,19 @@ class FramedConnection(asyncio.Protocol):
     def send_frame(self, payload: bytes) -> None:
         """Sends one frame, if the connection is still open."""
         if self.transport is not None and not self.transport.is_closing():
-            self.transport.write(_LENGTH.pack(len(payload)) + payload)
+            self.transport.write(framed(payload))
+
+    def check_certificate(self, name: str) -> None:
+        """Raises ProtocolError, and tells the other side, where there is TLS and its certificate is not that node's."""
+        if isinstance(self.transport, TlsLayer) and (reason := self.transport.why_not_node(name)):
+            self.send_frame(encode_greeting(Rejected(reason)))
+            self.transport.close()
+            raise ProtocolError(reason)
+
+
+def framed(payload: bytes) -> bytes:
+    """As it travels."""
+    return _LENGTH.pack(len(payload)) + payload
 
 
 class ProtocolError(Exception):

@@ -6,8 +6,8 @@
     listener -> Ready       or Rejected
 
 Both prove the shared secret by an HMAC over both nonces and both identities, in two directions that can't be
-exchanged, so neither a recorded handshake nor one reflected to its sender opens anything. What follows is neither
-encrypted nor signed: on a network that others can write to, put the peer addresses behind TLS or a tunnel.
+exchanged, so neither a recorded handshake nor one reflected to its sender opens anything. What follows is
+encrypted and signed only where all of it runs in TLS (tls.py); there each side's certificate must name it.
 
 A copy of a node's folder has its name, its cluster and its secret. So before Ready the listener looks who answers at
 the address at which the members know the dialler: a member is who answers there, and nobody else (why_turned_away).
@@ -29,6 +29,8 @@ PROTOCOL_VERSION = FIXED_PROTOCOL
 ANYBODY = ""
 """Is dialled by who only knocks: see knocking.py."""
 WRONG_SECRET = "it does not know the cluster secret; give all nodes the same --cluster-secret-file"
+TLS_ONLY = "it speaks only TLS with its peers; give this node a certificate and --peer-tls-ca"
+TLS_UNEXPECTED = "it speaks TLS, and this node has none for its peers; see --peer-tls-ca"
 NONCE_BYTES = 16
 HANDSHAKE_S_MAX = 5.0
 """A connection that has not finished by then is closed."""
@@ -160,12 +162,17 @@ def mismatch(mine: Identity, theirs: Identity) -> str | None:
     return None
 
 
-def misdirected(node: Identity) -> bytes:
-    """What an application is told that takes this port for the one of HTTP: 421 (RFC 9110, 15.5.20), ask elsewhere."""
-    detail = f"This port of {node.name} is for its peers, the other nodes; applications ask http://{node.http}."
+def misdirected(node: Identity, scheme: str) -> bytes:
+    """What an application is told that takes this port for the one of HTTP."""
+    detail = f"This port of {node.name} is for its peers, the other nodes; applications ask {scheme}://{node.http}."
+    return ask_elsewhere("A port for peers", detail)
+
+
+def ask_elsewhere(title: str, detail: str) -> bytes:
+    """A whole answer of HTTP to a request that nobody has read: 421 (RFC 9110, 15.5.20)."""
     fields = {
         "type": "urn:kvstore:misdirected",
-        "title": "A port for peers",
+        "title": title,
         "status": 421,
         "detail": detail,
         "code": "misdirected",

@@ -23,6 +23,8 @@ from kvstore.cluster.link.handshake import (
     is_proof,
     prove,
 )
+from kvstore.cluster.link.tls import Tls, TlsFailed, connect
+from kvstore.cluster.link.tls_failures import HTTP_ANSWERS
 from kvstore.cluster.membership.topology import Topology, decode_topology
 from kvstore.cluster.tasks import settle
 
@@ -30,7 +32,12 @@ KNOCK_S = 1.5
 
 
 async def knock(
-    host: str, port: int, identity: Identity, secret: bytes, waits_at: tuple[str, int] | None = None
+    host: str,
+    port: int,
+    identity: Identity,
+    secret: bytes,
+    waits_at: tuple[str, int] | None = None,
+    tls: Tls | None = None,
 ) -> Topology | str:
     """The topology of the member at that peer address, or why it can't be had.
 
@@ -39,7 +46,7 @@ async def knock(
     connection = _Knock(Hello(identity, ANYBODY, secrets.token_bytes(NONCE_BYTES)), secret, waits_at)
     try:
         async with asyncio.timeout(KNOCK_S):
-            await asyncio.get_running_loop().create_connection(lambda: connection, host, port)
+            await connect(connection, host, port, tls)
             return await connection.told
     except TimeoutError:
         return "it does not answer in time"
@@ -59,9 +66,16 @@ class _Knock(FramedConnection):
         super().connection_made(transport)
         self.send_frame(encode_greeting(self._hello))
 
+    def data_received(self, data: bytes) -> None:
+        if not self._is_proved and data.startswith(b"HTTP/"):
+            self.fail(HTTP_ANSWERS.words)
+        else:
+            super().data_received(data)
+
     def frame_received(self, frame: bytes | bytearray) -> None:
         match decode_greeting(frame):
             case Welcome(identity, nonce, proof):
+                self.check_certificate(identity.name)
                 said = (self._hello, identity, nonce)
                 if not is_proof(proof, self._secret, "listener", *said):
                     raise ProtocolError(WRONG_SECRET)
@@ -80,4 +94,4 @@ class _Knock(FramedConnection):
             self.transport.abort()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        settle(self.told, "it closed the connection")
+        settle(self.told, str(exc) if isinstance(exc, TlsFailed) else "it closed the connection")

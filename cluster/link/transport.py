@@ -157,13 +157,19 @@ class PeerTransport:
 
     def _on_hello(self, identity: Identity, proof: Proof, decided: Decided) -> None:
         """A peer proved the secret on a connection that it dialled; whether it is who it says it is, is to be seen."""
-        if proof.peer is not None and proof.epoch > max(self.home.topology().epoch, 1):
+        if proof.peer is not None and proof.epoch > max(self.home.topology().epoch, 1) and self._may_teach(identity):
             self._tasks.spawn(self._catch_up(identity, proof.peer, decided), f"ask {identity.name} for its topology")
         else:
             self._decide(identity, decided)
 
+    def _may_teach(self, identity: Identity) -> bool:
+        """Whether its word on who is a member counts. An authority may sign for others than nodes: where a certificate
+        is all that a stranger has shown, this node learns of him from a member, if it knows any."""
+        members = self.home.topology().by_name
+        return self.home.tls is None or bool(self.home.secret) or identity.name in members or len(members) == 1
+
     async def _catch_up(self, identity: Identity, peer: tuple[str, int], decided: Decided) -> None:
-        told = await knock(*peer, self.home.identity(), self.home.secret)
+        told = await knock(*peer, self.home.identity(), self.home.secret, tls=self.home.tls)
         if isinstance(told, Topology):
             self.home.learn(told)
         self._decide(identity, decided)

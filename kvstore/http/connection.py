@@ -135,6 +135,7 @@ class Connection(web.RequestHandler):
         self.client: WaitingClient | None = None
         """Whoever waits at the other end, to be told of the connection's end."""
         self.other_end = Client()
+        self.has_spoken = False
         self.is_answering = False
         """Whether the lane has a request, or an answer that its client has not read."""
         self.lane_head: StraightHead | None = None
@@ -178,8 +179,6 @@ class Connection(web.RequestHandler):
         """The socket is open."""
         self.wire = cast(asyncio.Transport, transport)
         self.other_end.address = (transport.get_extra_info("peername") or ("",))[0]
-        subject = (transport.get_extra_info("peercert") or {}).get("subject", ())
-        self.other_end.certificate = dict(pair for part in subject for pair in part).get("commonName", "")
         super().connection_made(transport)
         self.quiet_timer = asyncio.get_running_loop().call_later(FIRST_REQUEST_S, self.close_if_quiet)
 
@@ -197,6 +196,8 @@ class Connection(web.RequestHandler):
     def data_received(self, data: bytes) -> None:
         """Some bytes came; none where aiohttp looks again at what it has."""
         if data:
+            if not self.has_spoken:
+                self.meet()
             if not (self.is_aiohttps or self.is_answering) and self.transport is not None:
                 request = self.listener.heads.request(data)
                 if request is not None:
@@ -208,6 +209,13 @@ class Connection(web.RequestHandler):
         super().data_received(data)
         if self.client is not None and self.client.waits:
             self.close_if_deaf()
+
+    def meet(self) -> None:
+        """The client's first bytes have come, so a handshake is over, and its certificate known."""
+        self.has_spoken = True
+        shown = self.wire and self.wire.get_extra_info("peercert")
+        subject = shown["subject"] if shown else ()
+        self.other_end.certificate = dict(pair for part in subject for pair in part).get("commonName", "")
 
     def pause_writing(self) -> None:
         """The client reads more slowly than it is answered: what it is sent lies here."""

@@ -8,12 +8,15 @@ import os
 import resource
 import socket
 from collections.abc import Callable, Iterator, Mapping
+from typing import TYPE_CHECKING
 
 import structlog
 from aiohttp.http_parser import HttpRequestParser, HttpRequestParserPy
 
 from kvstore.access.audit import AuditLog
 from kvstore.access.keyring import Keyring
+from kvstore.cluster.link.handshake import ask_elsewhere
+from kvstore.cluster.link.tls import Accepted
 from kvstore.cluster.locks.locks import ClusterLocks
 from kvstore.cluster.protocol.room import TOKENS_KEY
 from kvstore.cluster.tasks import Tasks
@@ -28,6 +31,9 @@ from kvstore.http.overload import Overload
 from kvstore.http.parameters import parameter_set
 from kvstore.http.routes import routes
 from kvstore.metrics import Metrics
+
+if TYPE_CHECKING:
+    from kvstore.tls.port import PortTls
 
 BODY_S = 30.0
 """How long a body may take to arrive: 16 MiB at half a megabyte a second."""
@@ -45,6 +51,7 @@ NOTICE_SHARE = 0.1
 """Of the time for draining: for so long at most, requests that keep coming prolong the notice."""
 NEWCOMER_S, NEWCOMER_STEP_S = 0.25, 0.005
 """How long the request may take to come of a client that connected at the last moment."""
+HTTPS_ONLY = ask_elsewhere("A port for HTTPS", "This port speaks TLS, and nothing was done: write https://.")
 
 log = structlog.get_logger()
 
@@ -91,6 +98,7 @@ class HttpServer:
         self._dispatcher = Dispatcher(self.service, guard, routes(self.service), config.log_level == "debug")
         self._listener = HttpListener(self._dispatcher, connections)
         self._entrance: Entrance | None = None
+        self._tls: PortTls | None = None
 
     @property
     def address(self) -> Address:
@@ -99,16 +107,20 @@ class HttpServer:
             raise RuntimeError("the HTTP server does not listen")
         return Address(self._config.http.host, self._entrance.port)
 
-    async def start(self) -> None:
+    async def start(self, tls: PortTls | None = None) -> None:
         """Listens. Raises OSError when the address can't be had."""
         if HttpRequestParser is HttpRequestParserPy:
             raise RuntimeError("aiohttp's C parser is missing: the one in Python reads malformed requests differently")
-        self._entrance = await Entrance.open(self._listener, self._config.http.host, self._config.http.port)
+        self._tls = tls
+        self._entrance = await Entrance.open(self._accept, self._config.http.host, self._config.http.port)
         self.service.overload.lag.start()
         if self.service.access is not None:
             self._tasks.spawn(self.service.access.keyring.run(), "read the tokens")
         self._register()
-        log.info("http listens", address=str(self.address))
+        log.info("http listens", address=str(self.address), tls=tls is not None)
+
+    def _accept(self) -> asyncio.Protocol:
+        return self._listener() if self._tls is None else Accepted(self._tls, self._listener(), lambda _: HTTPS_ONLY)
 
     async def give_notice(self, timeout_s: float) -> None:
         """Serves on until clients have gone elsewhere; each answer closes its connection. timeout_s: as for stop()."""
@@ -133,7 +145,7 @@ class HttpServer:
         self.service.overload.waiters.is_stopping = True
         self.service.locks.stop_waiting()
         self._listener.close_idle(but_newcomers=True)
-        await entrance.close_behind_all(self._listener)
+        await entrance.close_behind_all(self._accept)
         await asyncio.sleep(NEWCOMER_STEP_S)  # who was accepted in this turn is a connection in one of the next
         end_s = self._dispatcher.clock() + min(NEWCOMER_S, timeout_s)
         while self._listener.expects_request and self._dispatcher.clock() < end_s:  # noqa: ASYNC110 - this runs once
@@ -150,6 +162,8 @@ class HttpServer:
             self.service.audit.close()
 
     def _member_hosts(self) -> Iterator[str]:
+        if self._tls is not None:
+            yield from self._tls.hosts
         for member in self.service.view.members:
             yield member.name
             for address in (member.http, member.peer):

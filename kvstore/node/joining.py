@@ -11,6 +11,7 @@ import structlog
 from kvstore.addresses import Address, parse_address
 from kvstore.cluster.link.handshake import Identity
 from kvstore.cluster.link.knocking import KNOCK_S, knock
+from kvstore.cluster.link.tls import Tls
 from kvstore.cluster.membership.topology import Topology
 from kvstore.config import NodeConfig
 from kvstore.paths import CLUSTER
@@ -22,8 +23,8 @@ log = structlog.get_logger()
 class Joining:
     """Of one node that is new, or has left."""
 
-    def __init__(self, config: NodeConfig, identity: Callable[[], Identity]) -> None:
-        self._config, self._identity = config, identity
+    def __init__(self, config: NodeConfig, identity: Callable[[], Identity], tls: Tls | None) -> None:
+        self._config, self._identity, self._tls = config, identity, tls
         self.state = "it has not reached a member yet"
         """How that goes, in words."""
 
@@ -50,11 +51,13 @@ class Joining:
             await asyncio.sleep(CALL_EVERY_S)
 
     async def ask_seeds(self, waits_at: Address | None = None) -> Topology | str:
-        """ask() at the addresses of --join, which may as well be those that applications use."""
+        """ask() at the addresses of --join, which may as well be those that applications use, where they need no
+        token: the root token is sent to nobody."""
         seeds = self._config.join
         told = await self.ask(seeds, waits_at)
-        if isinstance(told, str):
-            peers = [peer for seed in seeds for peer in await _peers_told_at(seed)]
+        if isinstance(told, str) and not self._config.root_token_file:
+            scheme = "https" if self._config.tls_cert else "http"
+            peers = [peer for seed in seeds for peer in await _peers_told_at(f"{scheme}://{seed}", self._tls)]
             return await self.ask(peers, waits_at) if peers else told
         return told
 
@@ -62,7 +65,9 @@ class Joining:
         """The newest topology of the members at these addresses, or why none of them tells."""
         config, own = self._config, None if waits_at is None else (waits_at.host, waits_at.port)
         asked = [peer for peer in peers if peer != config.reached_at]
-        knocks = (knock(peer.host, peer.port, self._identity(), config.cluster_secret, own) for peer in asked)
+        knocks = (
+            knock(peer.host, peer.port, self._identity(), config.cluster_secret, own, self._tls) for peer in asked
+        )
         answers = await asyncio.gather(*knocks)
         if topologies := [answer for answer in answers if isinstance(answer, Topology)]:
             return max(topologies, key=lambda topology: topology.epoch)
@@ -80,11 +85,11 @@ def peers_of(topology: Topology) -> list[Address]:
     return [Address(member.peer_host, member.peer_port) for member in topology.members]
 
 
-async def _peers_told_at(address: Address) -> list[Address]:
+async def _peers_told_at(url: str, tls: Tls | None) -> list[Address]:
     """The members' peer addresses, if a node serves HTTP there."""
     try:
-        timeout = aiohttp.ClientTimeout(KNOCK_S)
-        async with aiohttp.request("GET", f"http://{address}{CLUSTER}", timeout=timeout, allow_redirects=False) as page:
+        timeout, trust = aiohttp.ClientTimeout(KNOCK_S), tls is None or tls.context(listens=False)
+        async with aiohttp.request("GET", url + CLUSTER, timeout=timeout, ssl=trust, allow_redirects=False) as page:
             return [parse_address(member["peer"]) for member in (await page.json())["members"]]
     except (aiohttp.ClientError, TimeoutError, ValueError, LookupError, TypeError):
         return []

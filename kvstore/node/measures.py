@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from typing import TYPE_CHECKING
 
 from kvstore.cluster.clock import Clock
 from kvstore.cluster.membership.topology import Topology
@@ -10,6 +11,9 @@ from kvstore.cluster.node import ClusterNode
 from kvstore.metrics import Metrics
 from kvstore.storage.engine import Engine
 from kvstore.storage.group_commit import GroupCommit
+
+if TYPE_CHECKING:
+    from kvstore.tls.port import PortTls
 
 Labelled = Mapping[tuple[str, ...], float]
 
@@ -98,3 +102,16 @@ class Measures:
     def _offsets(self) -> Labelled:
         by_slot = self._topology().by_slot
         return {(by_slot[slot].name,): offset_s for slot, offset_s in self._cluster.wall_watch.offsets_s().items()}
+
+
+def register_tls(metrics: Metrics, ports: Mapping[str, PortTls]) -> None:
+    """The measures of the ports that have TLS."""
+
+    def expiries() -> Labelled:
+        return {(port,): tls.expires.timestamp() for port, tls in ports.items()}
+
+    def failures() -> Labelled:
+        return {(port, reason): count for port, tls in ports.items() for reason, count in tls.failures.items()}
+
+    metrics.gauge("kvstore_tls_certificate_expiry_timestamp_seconds", "Or its authority's", expiries, ("port",))
+    metrics.counter("kvstore_tls_handshakes_failed", "Refused by either side", failures, ("port", "reason"))

@@ -39,19 +39,21 @@ from kvstore.cluster.requests import (
     WriteRequest,
 )
 from kvstore.cluster.tasks import Tasks, settle, until
-from kvstore.config import NodeConfig
+from kvstore.config import ConfigError, NodeConfig
 from kvstore.http.backend import Unreachable
 from kvstore.http.server import HttpServer
 from kvstore.logs import configure
 from kvstore.metrics import Metrics
 from kvstore.node.birthplace import born_at
-from kvstore.node.measures import Measures
+from kvstore.node.encryption import start_tls
+from kvstore.node.measures import Measures, register_tls
 from kvstore.node.standing import Standing
 from kvstore.node.view import NodeView
 from kvstore.storage import engine
 from kvstore.storage.group_commit import GroupCommit
 from kvstore.storage.sqlite.engine import SqliteEngine
 from kvstore.storage.sqlite.folder import DATABASE_NAME
+from kvstore.tls.files import HTTP, PEER
 
 EXIT_FAILED = 1
 GC_OBJECTS = 50_000
@@ -86,17 +88,20 @@ class Node:
         After PagesDamaged, which is raised before anybody heard of it, another start may go well: see condemn.
         """
         config = self._config
+        tls = start_tls(config, self._tasks)
         try:
             await self._engine.open()
         except engine.FolderDamaged as damage:
             await self._begin_anew(damage)
         place = born_at(config.data / DATABASE_NAME)
-        standing = self.standing = Standing(config, self._engine, self._commits, self._tasks)
+        standing = self.standing = Standing(config, self._engine, self._commits, self._tasks, tls.get(PEER))
         await standing.find(place, self._clock.wall_ms(), self._admitted_to)
         self.slot, self._membership, topology = standing.slot, standing.membership, standing.topology()
         home = Home(
             identity=standing.identity,
             secret=config.cluster_secret,
+            tls=tls.get(PEER),
+            http_scheme="https" if HTTP in tls else "http",
             clock=self._clock,
             random=self._random,
             topology=standing.topology,
@@ -136,6 +141,7 @@ class Node:
         self._http = HttpServer(config, self, self._cluster.locks, self._view, self.metrics, self._clock.wall_ms)
         measures = Measures(self._cluster, self._engine, self._commits, standing.topology, self._clock)
         measures.register(self.metrics)
+        register_tls(self.metrics, tls)
         listen = config.peer_listen or config.peer
         await self._transport.start(listen.host, listen.port, self.slot)
         if standing.is_founding and len(topology.members) == 1:  # has it founded one before, which has grown since?
@@ -145,7 +151,7 @@ class Node:
         self._view.has_started()
         if standing.is_member and not standing.is_founding:
             await until(lambda: not self._view.unready(), SHUT_S, SHUT_STEP_S)
-        await self._http.start()
+        await self._http.start(tls.get(HTTP))
         self._http_address = self._http.address
         log.info("serving", http=str(config.http), peer=str(config.peer), epoch=topology.epoch, data=str(config.data))
 
@@ -343,7 +349,7 @@ async def serve(config: NodeConfig) -> int:
             await node.stop()
             node = node.successor()
             await node.start()
-    except (engine.StorageError, OSError) as error:
+    except (engine.StorageError, ConfigError, OSError) as error:
         print(f"kvstore: {config.name} can't start: {error}", file=sys.stderr)
         await node.stop()
         return EXIT_FAILED

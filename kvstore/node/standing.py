@@ -7,6 +7,7 @@ import secrets
 
 from kvstore.addresses import Address
 from kvstore.cluster.link.handshake import PROTOCOL_VERSION, Identity
+from kvstore.cluster.link.tls import Tls
 from kvstore.cluster.membership.membership import FORMING, Membership
 from kvstore.cluster.membership.topology import Member, Topology, form
 from kvstore.cluster.moving.entering import SLOT, facts_of, facts_of_admission
@@ -31,9 +32,11 @@ class Standing:
     is_joining: bool
     """Its folder is new, and it has never been a member."""
 
-    def __init__(self, config: NodeConfig, engine: Engine, commits: GroupCommit, tasks: Tasks) -> None:
+    def __init__(
+        self, config: NodeConfig, engine: Engine, commits: GroupCommit, tasks: Tasks, tls: Tls | None = None
+    ) -> None:
         self._config, self._engine, self._commits, self._tasks = config, engine, commits, tasks
-        self._run, self._joining = secrets.token_hex(8), Joining(config, self.identity)
+        self._run, self._tls, self._joining = secrets.token_hex(8), tls, Joining(config, self.identity, tls)
         self._ownership = {MEMBER: config.name.encode(), CLUSTER: config.cluster_name.encode()}
         self._waiting: asyncio.Task[None] | None = None
         self.is_serving = False
@@ -71,7 +74,7 @@ class Standing:
         return topology, {name for name, zone in zones.items() if config.zone and not zone}
 
     async def _ask_members(self, known: Topology, peers: list[Address]) -> Topology | str:
-        return await Joining(self._config, lambda: self.identity(known)).ask(peers)
+        return await Joining(self._config, lambda: self.identity(known), self._tls).ask(peers)
 
     async def _refuse_if_apart(self) -> None:
         """Who was a cluster of one would go on as that, and its operator wait for it to join."""

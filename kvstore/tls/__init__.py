@@ -1,1 +1,1 @@
-"""Certificates: making them, reading them, and following them on disk. Imported only where TLS is asked for."""
+"""Certificates: making them, reading them, following them on disk. All but files.py import `cryptography`."""

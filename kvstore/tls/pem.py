@@ -5,8 +5,11 @@ What can't be used raises ValueError, whose text names the file and says what to
 
 from __future__ import annotations
 
+import os
 import re
-from contextlib import suppress
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -14,10 +17,11 @@ from cryptography import x509
 from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric.types import PrivateKeyTypes
+from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from kvstore.settings.files import read_text, shown_path
 
-AS_SERVER, AS_CLIENT = x509.ExtendedKeyUsageOID.SERVER_AUTH, x509.ExtendedKeyUsageOID.CLIENT_AUTH
+AS_SERVER, AS_CLIENT = ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH
 _BLOCK = re.compile(r"-----BEGIN ([A-Z0-9 ]+)-----.*?-----END \1-----", re.DOTALL)
 
 
@@ -33,7 +37,10 @@ def read_certificates(path: Path) -> list[x509.Certificate]:
 def read_pair(cert: Path, key: Path) -> tuple[list[x509.Certificate], PrivateKeyTypes]:
     """The certificate of the key, followed by the rest of its chain; and the key."""
     chain, private = read_certificates(cert), _read_key(key)
-    own = next((one for one in chain if one.public_key() == private.public_key()), None)
+    try:
+        own = next((one for one in chain if one.public_key() == private.public_key()), None)
+    except (ValueError, UnsupportedAlgorithm):
+        raise ValueError(f"{cert} holds a certificate whose key is damaged, or is none for TLS") from None
     if own is None:
         raise ValueError(f"the key in {key} does not match the certificate in {cert}: give the two that are a pair")
     return [own, *(one for one in chain if one is not own)], private
@@ -41,8 +48,8 @@ def read_pair(cert: Path, key: Path) -> tuple[list[x509.Certificate], PrivateKey
 
 def _read_key(path: Path) -> PrivateKeyTypes:
     block = _blocks(path, "PRIVATE KEY")[0]
-    try:
-        return serialization.load_pem_private_key(block, None)
+    try:  # the key is the operator's own, and testing its primes would hold a running node up
+        return serialization.load_pem_private_key(block, None, unsafe_skip_rsa_key_validation=True)
     except TypeError:
         raise ValueError(
             f"the key in {path} is encrypted, and nobody is asked for its passphrase: "
@@ -78,6 +85,19 @@ def key_pem(key: PrivateKeyTypes) -> bytes:
     return key.private_bytes(
         serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
     )
+
+
+@contextmanager
+def as_file(content: bytes) -> Iterator[str]:
+    """ssl takes a key from a path only, and the one on disk may have changed since it was looked at."""
+    if hasattr(os, "memfd_create"):
+        with open(os.memfd_create("tls"), "wb", buffering=0) as in_memory:
+            in_memory.write(content)
+            yield f"/proc/self/fd/{in_memory.fileno()}"
+    else:
+        with tempfile.NamedTemporaryFile(buffering=0) as file:
+            file.write(content)
+            yield file.name
 
 
 def hosts_of(certificate: x509.Certificate) -> list[str]:

@@ -161,7 +161,7 @@ class Network:
         self.loop.call_at(arrival_s, deliver, *arguments, context=life.context)
 
     async def knock(
-        self, address: str, port: int, identity: Identity, secret: bytes, waits_at: tuple[str, int] | None
+        self, address: str, port: int, identity: Identity, secret: bytes, waits_at: tuple[str, int] | None, tls: None
     ) -> Topology | str:
         """In place of that of cluster/link/knocking.py."""
         source, host = host_of(identity.name), port - FIRST_PORT

@@ -1,0 +1,311 @@
+"""TLS as a layer between a socket and a protocol, on both ports of a node. OpenSSL does the work.
+
+The event loop's own layer takes 256 KB a connection, hangs up without the alert that says why, and can't
+share a port with plain connections. This one holds nothing back in either direction, so the socket's back-pressure is
+the protocol's; and a protocol that listens has its connection from the first moment, so its bounds on how many there
+are, and how long one may be silent, hold for handshakes too.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any, Protocol, cast
+
+from kvstore.cluster.link.tls_failures import BROKEN_OFF, HTTP_ANSWERS, NO_TLS, Failure, failure_of
+from kvstore.cluster.tasks import settle
+
+FIRST_BYTES = (b"\x16", b"\x15")
+"""Of a handshake, or of the alert that refuses one. Neither a greeting nor HTTP begins so."""
+RECORD_BYTES = 16_384
+"""The most that a record holds. OpenSSL is given no more at once, for its buffers never shrink."""
+LINGER_S = 2.0
+"""How long what a refused one still sends is dropped: a socket closed on it would be reset, and the reason lost."""
+
+
+class Tls(Protocol):
+    """What one port shows, and whom it trusts, just now."""
+
+    allows_plaintext: bool
+
+    def context(self, *, listens: bool) -> ssl.SSLContext:
+        """For the next connection."""
+
+    def opened(self, layer: TlsLayer, session: ssl.SSLObject) -> None:
+        """Its handshake is over."""
+
+    def closed(self, layer: TlsLayer) -> None:
+        """It has ended, however far it had come."""
+
+    def failed(self, layer: TlsLayer, failure: Failure) -> None:
+        """One side has refused the other."""
+
+    def why_not_node(self, layer: TlsLayer, name: str) -> str | None:
+        """Why the certificate of its other end is not that of the node of this name."""
+
+    def is_outdated(self, layer: TlsLayer) -> bool:
+        """Whether a connection that was dialled rests on certificates that were replaced, or count no longer."""
+
+
+class TlsFailed(ConnectionError):
+    """Says why, and what to do."""
+
+
+async def connect(protocol: asyncio.Protocol, host: str, port: int, tls: Tls | None) -> None:
+    """Connects; in the clear without `tls`, or if that allows it and the other has none. Raises OSError."""
+    loop = asyncio.get_running_loop()
+    if tls is not None:
+        layer = _Dialled(tls, protocol)
+        try:
+            await loop.create_connection(lambda: layer, host, port)
+            failure = await layer.outcome
+        except asyncio.CancelledError:
+            layer.give_up()
+            raise
+        if failure is None:
+            return
+        if failure is not NO_TLS or not tls.allows_plaintext:
+            raise TlsFailed(failure.words)
+    await loop.create_connection(lambda: protocol, host, port)
+
+
+class TlsLayer(asyncio.Transport, asyncio.Protocol):
+    """A protocol to the socket below, and a transport to the protocol above."""
+
+    _socket: asyncio.Transport
+    host: str
+    """Of the other end."""
+
+    def __init__(self, tls: Tls, above: asyncio.Protocol) -> None:
+        super().__init__()
+        self._tls, self._above = tls, above
+        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._session: ssl.SSLObject | None = None
+        self._has_heard = self._is_open = self._is_plain = False
+        self._failure: Failure | None = None
+
+    def _begin(self, data: bytes) -> None:
+        """The first bytes have come, which show whether the other side speaks TLS."""
+        raise NotImplementedError
+
+    # -- from below --------------------------------------------------------------------------------------------
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """The socket is open."""
+        self._socket = cast(asyncio.Transport, transport)
+        self.host = (transport.get_extra_info("peername") or "?")[0]
+
+    def data_received(self, data: bytes) -> None:
+        """Hands on, in one piece, what the records hold that are whole by now."""
+        if not self._has_heard:
+            self._has_heard = True
+            self._begin(data)
+        if self._is_plain:
+            self._above.data_received(data)
+        elif self._session is not None and self._failure is None:
+            pieces: list[bytes] = []
+            try:
+                goes_on = self._decrypt(self._session, data, pieces)
+            except ssl.SSLError as error:
+                self.refuse(failure_of(error))
+                return
+            if self._outgoing.pending:
+                self._flush()
+            if pieces:
+                self._above.data_received(b"".join(pieces))
+            if not goes_on:
+                self.close()
+
+    def _decrypt(self, session: ssl.SSLObject, data: bytes, pieces: list[bytes]) -> bool:
+        """False where the connection ends with these pieces."""
+        incoming = self._incoming
+        for begin in range(0, len(data), RECORD_BYTES):
+            incoming.write(data[begin : begin + RECORD_BYTES])
+            try:
+                if not self._is_open:
+                    session.do_handshake()
+                    self._opened(session)
+                while incoming.pending and self._is_open:
+                    if not (piece := session.read(RECORD_BYTES)):
+                        return False
+                    pieces.append(piece)
+            except ssl.SSLWantReadError:
+                continue
+            if not self._is_open:
+                return False
+        return True
+
+    def _opened(self, session: ssl.SSLObject) -> None:
+        self._is_open = True
+        self._tls.opened(self, session)
+
+    def pause_writing(self) -> None:
+        """The socket's buffer is full."""
+        self._above.pause_writing()
+
+    def resume_writing(self) -> None:
+        """There is room again."""
+        self._above.resume_writing()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        """The socket is closed."""
+        if self._session is not None and not self._is_open and self._failure is None:
+            self._failed(BROKEN_OFF)
+        self._tls.closed(self)
+        # Neither is left to the collector of cycles, which comes rarely and does not see OpenSSL's memory.
+        above, self._above, self._session = self._above, asyncio.Protocol(), None
+        above.connection_lost(exc if self._failure is None else TlsFailed(self._failure.words))
+
+    def refuse(self, failure: Failure) -> None:
+        """Ends the connection so that the other side gets to read why."""
+        if not self.is_closing():
+            self._failed(failure)
+            self._flush()
+            with suppress(OSError):
+                self._socket.write_eof()
+            asyncio.get_running_loop().call_later(LINGER_S, self._socket.abort)
+
+    def _failed(self, failure: Failure) -> None:
+        self._failure, self._is_open = failure, False
+        self._tls.failed(self, failure)
+
+    def _flush(self) -> None:
+        if self._outgoing.pending and not self._socket.is_closing():
+            self._socket.write(self._outgoing.read())
+
+    # -- from above --------------------------------------------------------------------------------------------
+
+    def write(self, data: bytes | bytearray | memoryview) -> None:
+        """Encrypts and sends. Before the handshake is over there is nobody to tell anything."""
+        session = self._session
+        if self._is_plain:
+            self._socket.write(data)
+        elif session is None or not self._is_open or self._socket.is_closing():
+            return
+        elif len(data) <= RECORD_BYTES:
+            session.write(data)
+            self._socket.write(self._outgoing.read())
+        else:
+            whole, records = memoryview(data), []
+            for begin in range(0, len(whole), RECORD_BYTES):
+                session.write(whole[begin : begin + RECORD_BYTES])
+                records.append(self._outgoing.read())
+            self._socket.write(b"".join(records))
+
+    def close(self) -> None:
+        """Closes after what is written; says so, and does not wait to hear the same."""
+        if self._session is not None and self._is_open:
+            with suppress(ssl.SSLError):
+                self._session.unwrap()
+            self._flush()
+        self._socket.close()
+
+    def abort(self) -> None:
+        """Closes at once."""
+        self._socket.abort()
+
+    def is_closing(self) -> bool:
+        """Whether nothing is sent any more."""
+        return self._failure is not None or self._socket.is_closing()
+
+    def why_not_node(self, name: str) -> str | None:
+        """See Tls. Who may speak in the clear has no certificate to be judged by."""
+        return None if self._is_plain else self._tls.why_not_node(self, name)
+
+    @property
+    def is_outdated(self) -> bool:
+        """See Tls."""
+        return self._tls.is_outdated(self)
+
+    def get_extra_info(self, name: str, default: Any = None) -> Any:
+        """The socket's, and "sslcontext" and "peercert" where there is TLS."""
+        if name == "sslcontext" and self._session is not None:
+            return self._session.context
+        if name == "peercert" and self._session is not None and self._is_open:
+            return self._session.getpeercert()
+        return self._socket.get_extra_info(name, default)
+
+    def is_reading(self) -> bool:
+        """The socket's."""
+        return self._socket.is_reading()
+
+    def pause_reading(self) -> None:
+        """The socket's."""
+        self._socket.pause_reading()
+
+    def resume_reading(self) -> None:
+        """The socket's."""
+        self._socket.resume_reading()
+
+    def get_write_buffer_size(self) -> int:
+        """The socket's."""
+        return self._socket.get_write_buffer_size()
+
+    def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
+        """The socket's."""
+        self._socket.set_write_buffer_limits(high, low)
+
+
+class Accepted(TlsLayer):
+    """The end that listens."""
+
+    def __init__(self, tls: Tls, above: asyncio.Protocol, refusal: Callable[[bytes], bytes]) -> None:
+        """refusal: what one is answered who sends these bytes in the clear, and may not."""
+        super().__init__(tls, above)
+        self._refusal = refusal
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """The socket is open."""
+        super().connection_made(transport)
+        self._above.connection_made(self)
+
+    def _begin(self, data: bytes) -> None:
+        if data.startswith(FIRST_BYTES):
+            self._session = self._tls.context(listens=True).wrap_bio(self._incoming, self._outgoing, server_side=True)
+        elif self._tls.allows_plaintext:
+            self._is_plain = True
+        else:
+            self._socket.write(self._refusal(data))
+            self.refuse(NO_TLS)
+
+
+class _Dialled(TlsLayer):
+    """The end that calls. Its protocol hears nothing of a handshake that fails, and can be given another connection."""
+
+    def __init__(self, tls: Tls, protocol: asyncio.Protocol) -> None:
+        super().__init__(tls, asyncio.Protocol())
+        self._protocol = protocol
+        self.outcome: asyncio.Future[Failure | None] = asyncio.get_running_loop().create_future()
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        super().connection_made(transport)
+        self._session = self._tls.context(listens=False).wrap_bio(self._incoming, self._outgoing)
+        with suppress(ssl.SSLWantReadError):
+            self._session.do_handshake()
+        self._flush()
+
+    def give_up(self) -> None:
+        if self._session is not None:
+            self._session = None
+            self.abort()
+
+    def _begin(self, data: bytes) -> None:
+        if data.startswith(FIRST_BYTES):
+            return
+        if self._tls.allows_plaintext:
+            settle(self.outcome, NO_TLS)
+            self.give_up()
+        else:
+            self.refuse(HTTP_ANSWERS if data.startswith(b"HTTP/") else NO_TLS)
+
+    def _opened(self, session: ssl.SSLObject) -> None:
+        super()._opened(session)
+        self._above = self._protocol
+        self._above.connection_made(self)
+        settle(self.outcome, None)
+
+    def _failed(self, failure: Failure) -> None:
+        super()._failed(failure)
+        settle(self.outcome, failure)
