@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+import ssl
 import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -87,6 +88,8 @@ class ClusterHarness:
         self.node_flags = dict(node_flags or {})
         self.environment = dict(environment or {})
         self.node_environment: dict[str, dict[str, str]] = {}
+        self.tls: ssl.SSLContext | None = None
+        """How nodes are asked that serve HTTPS."""
         self._replicas = replicas
         self._zones = dict(zip(self.names, zones, strict=True)) if zones else {}
         self._ports = PortBlock()
@@ -132,7 +135,7 @@ class ClusterHarness:
 
     def url(self, name: str, path: str = "") -> str:
         """The node's HTTP address with a path behind it."""
-        return f"http://{self.http_address(name)}{path}"
+        return f"{'https' if self.tls else 'http'}://{self.http_address(name)}{path}"
 
     @property
     def endpoints(self) -> list[str]:
@@ -178,7 +181,7 @@ class ClusterHarness:
         code = self._processes[name].poll()
         assert code is None, f"{name} ended with {code} instead of becoming ready\n{self.logs()}"
         host, _, port = self.http_address(name).partition(":")
-        return unready_because(host, int(port))
+        return unready_because(host, int(port), tls=self.tls)
 
     def wait_ready(self, *names: str) -> None:
         """Waits until these nodes, or all, are ready. Fails at once when one of them has ended."""
