@@ -7,11 +7,9 @@ happened (6), or lost against its condition (4).
 from __future__ import annotations
 
 import re
-import shlex
 from enum import IntEnum
 
 from kvstore import errors
-from kvstore.cli.output import visible
 
 GIVE_A_TOKEN = "give a valid token in KVSTORE_TOKEN, or its file with --token-file or KVSTORE_TOKEN_FILE"
 
@@ -72,9 +70,6 @@ def exit_code_of(error: errors.KvstoreError) -> ExitCode:
 
 def advice_on(error: errors.KvstoreError) -> str:
     """What to do about it on the command line; empty where the error says all."""
-    if needs := error.fields.get("needs"):
-        made_so = f"kvstore token create NAME --allow {shlex.quote(visible(str(needs)))}"
-        return f"`kvstore token whoami` shows what this token may do, and `{made_so}` makes another"
     if isinstance(error, errors.NotAllowed) and error.status != 403:
         return GIVE_A_TOKEN
     if exit_code_of(error) is ExitCode.UNREACHABLE and not re.search("certificate|TLS|HTTPS", error.detail):

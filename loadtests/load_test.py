@@ -197,7 +197,7 @@ def add_options(parser: Any) -> None:
         group.add_argument(f"--{name}", env_var=f"LOADTEST_{name.replace('-', '_').upper()}", help=text, **how)
     for name in FILES:
         text = f"In place of {VARIABLES[name]}."
-        group.add_argument(f"--{name.replace('_', '-')}", metavar="FILE", help=text, include_in_web_ui=False)
+        parser.add_argument(f"--{name.replace('_', '-')}", metavar="FILE", help=text, include_in_web_ui=False)
 
 
 @events.init.add_listener
@@ -205,11 +205,11 @@ def prepare(environment: Environment, **_: Any) -> None:
     """Credentials or thresholds that mean nothing end it before it begins."""
     global _here  # noqa: PLW0603 - Locust has one environment a process
     _here = test = LoadTest.of(environment)
-    try:
-        test.credentials.check(test.addresses)
-    except ValueError as error:
-        sys.exit(str(error))
     if not test.is_worker:
+        try:
+            test.credentials.check(test.addresses)
+        except ValueError as error:
+            sys.exit(str(error))
         # Locust itself listens to SIGTERM only when a shape has come to its end
         gevent.signal_handler(signal.SIGTERM, lambda: setattr(test, "is_to_end", True))
         try:

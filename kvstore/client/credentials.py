@@ -14,9 +14,9 @@ from contextlib import contextmanager, suppress
 from dataclasses import astuple, dataclass
 from functools import cached_property
 from pathlib import Path
-from typing import Any, Generic, NoReturn, TypeVar
+from typing import Any, Generic, TypeVar
 
-from kvstore.settings.files import read_text, read_token, shown_path
+from kvstore.settings.files import read_token, shown_path
 from kvstore.settings.values import bare
 
 File = str | os.PathLike[str]
@@ -99,14 +99,17 @@ class Credentials:
         return _Renewed(self._new_context, self.ca, self.cert, self.key)
 
     def _new_context(self) -> ssl.SSLContext:
-        with _reading("ca", self.ca):
-            context = ssl.create_default_context(cadata=_certificates_in(self.ca) if self.ca else None)
-        context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # what is named as trusted is, be it no root
+        from kvstore.tls import pem  # noqa: PLC0415 - only who speaks TLS pays for it
+
+        with _reading("ca"):
+            trusted = pem.certificates_pem(*pem.read_certificates(Path(self.ca))).decode() if self.ca else None
+            context = ssl.create_default_context(cadata=trusted)
+        context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # an authority need not be a root
         if self.cert:
-            with _reading("cert", self.cert):
-                os.close(os.open(self.cert, os.O_RDONLY))  # OpenSSL does not say which file it can't read
-            with _reading("key" if self.key else "cert", self.key or self.cert):
-                _show_certificate(context, self.cert, self.key)
+            with _reading("cert", "key"):
+                chain, key = pem.read_pair(Path(self.cert), Path(self.key or self.cert))
+                with pem.as_file(pem.key_pem(key) + pem.certificates_pem(*chain)) as both:
+                    context.load_cert_chain(both)
         elif self.key:
             raise ValueError(f"a private key is given without its certificate: name that with {ways_to_give('cert')}")
         return context
@@ -140,33 +143,17 @@ def _whole_path(text: str) -> str:
 
 
 @contextmanager
-def _reading(name: str, file: str) -> Iterator[None]:
+def _reading(*names: str) -> Iterator[None]:
     try:
         yield
     except (OSError, ValueError) as error:
-        why = getattr(error, "strerror", None) or error
-        raise ValueError(f"{shown_path(file)} can't be used as the file of {ways_to_give(name)} ({why})") from None
+        raise ValueError(f"{error} (see {'; '.join(map(ways_to_give, names))})") from None
 
 
 def _token_in(file: str) -> str:
-    with _reading("token_file", file):
-        return read_token(Path(file))
-
-
-def _certificates_in(file: str) -> str:
-    with suppress(ValueError):
-        if found := re.findall("-----BEGIN CERTIFICATE-----[^-]+-----END CERTIFICATE-----", read_text(Path(file))):
-            return "\n".join(found).encode("ascii").decode()
-    raise ValueError("it holds no certificate in PEM")
-
-
-def _show_certificate(context: ssl.SSLContext, cert: str, key: str) -> None:
-    def ask_nobody() -> NoReturn:
-        raise ValueError("the key has a passphrase; `openssl pkey -in FILE -out NEW` takes it off")
-
     try:
-        context.load_cert_chain(cert, key or None, ask_nobody)
-    except ssl.SSLError as error:
-        if error.reason in {"KEY_VALUES_MISMATCH", "NO_CERTIFICATE_ASSIGNED"}:
-            raise ValueError(f"the key does not belong to the certificate in {cert}") from None
-        raise ValueError("--cert takes a certificate and --key its private key, both in PEM") from None
+        return read_token(Path(file))
+    except (OSError, ValueError) as error:
+        why = error.strerror if isinstance(error, OSError) else error
+        advice = f"{ways_to_give('token_file')} takes the name of a file, KVSTORE_TOKEN the token itself"
+        raise ValueError(f"no token can be read from {shown_path(file)} ({why}): {advice}") from None

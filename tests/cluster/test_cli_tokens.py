@@ -45,7 +45,7 @@ def test_a_token_is_made_used_listed_and_revoked(cli: Cli, tmp_path: Path) -> No
     assert cli(as_app, "token", "whoami").json()["name"] == "app"
     assert cli("import", str(tmp_path), "--prefix=app/", as_app).json()["stored"] == 1
     refused = cli("import", str(tmp_path), "--prefix=apple/", as_app)
-    assert (refused.code, "--allow write:apple/" in refused.err) == (ExitCode.NOT_ALLOWED, True)
+    assert (refused.code, "write:apple/" in refused.err) == (ExitCode.NOT_ALLOWED, True)
     for command in (["repair"], ["cluster", "abort"], ["verify", f"--data={tmp_path}"]):
         assert cli(*command, as_app).code == ExitCode.NOT_ALLOWED
     assert b"write:app/" in cli("token", "list", "-o", "table").out

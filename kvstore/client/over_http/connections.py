@@ -57,6 +57,8 @@ _HUNG_UP = getattr(select, "POLLRDHUP", 0)  # Linux; elsewhere POLLHUP, which is
 _PLAIN = {"Accept-Encoding": "identity"}  # a value's bytes come as they are
 
 _sockets: weakref.WeakSet[socket.socket] = weakref.WeakSet()
+_ends: weakref.WeakKeyDictionary[ClientRequest, asyncio.Future[None]] = weakref.WeakKeyDictionary()
+"""Of connections with TLS, by the first request on each."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -166,9 +168,17 @@ async def _once(request: aiohttp.ClientRequest, handler: aiohttp.ClientHandlerTy
     except aiohttp.ClientResponseError as error:
         raise _lost(request.method, NO_HTTP) from error
     except (aiohttp.ClientError, OSError) as error:
-        if fault := tls_fault(error):
+        if fault := tls_fault(error) or await _alert_after(request):
             raise NoNodeReachable(fault, is_lasting=True) from error
         raise _lost(request.method, str(error) or type(error).__name__) from error
+
+
+async def _alert_after(request: ClientRequest) -> str | None:
+    """Why TLS was refused, where all that aiohttp tells is that a body could not be written."""
+    if (end := _ends.get(request)) is None:
+        return None
+    await asyncio.wait([end], timeout=LAST_WORD_S)
+    return tls_fault(end.exception()) if end.done() and not end.cancelled() else None
 
 
 class _Connector(aiohttp.TCPConnector):
@@ -193,6 +203,9 @@ class _Connector(aiohttp.TCPConnector):
             self._unused.discard(number)
             # Of a new connection something may be heard before anything is said: it is no node's, and is told as such.
             if not _is_told(number, _HUNG_UP if is_new else _HUNG_UP | select.POLLIN):
+                if is_new and req.is_ssl() and connection.protocol is not None and (end := connection.protocol.closed):
+                    end.add_done_callback(lambda done: done.cancelled() or done.exception())  # or asyncio logs it
+                    _ends[req] = end
                 return connection
             if is_new:
                 raise await _hung_up(connection)
