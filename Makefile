@@ -9,7 +9,8 @@ VENV ?= .venv
 BIN := $(VENV)/bin
 PIP := $(BIN)/python -m pip --disable-pip-version-check
 
-.PHONY: run test lint docker-test description bench bench-cases bench-locks overload loadtest convergence campaign clean
+.PHONY: run test lint docker-test production-test description bench bench-cases bench-locks overload loadtest \
+  convergence campaign clean
 
 run: $(VENV)/.runs
 	@exec $(BIN)/kvstore dev
@@ -27,6 +28,10 @@ lint: $(VENV)/.develops
 # Builds the images and runs the containers, with each Compose that is installed; skipped where no engine answers.
 docker-test: $(VENV)/.develops
 	@$(BIN)/python -m pytest -rs tests/docker/up_and_down.py
+
+# Every command of docs/production.md, as committed: on three containers with systemd and ssh, and with Compose.
+production-test: $(VENV)/.develops
+	@$(BIN)/python -m pytest -rs tests/docker/production.py
 
 # Requests made from /openapi.json, good and bad: does a node take and answer exactly what it says?
 description: $(VENV)/.develops

@@ -59,7 +59,8 @@ x-locust: &locust
 x-settings: &settings
   KVSTORE_MEMBERS: n1=n1:7101,n2=n2:7101,n3=n3:7101
   KVSTORE_CLUSTER_SECRET_FILE: /secret/cluster
-  # HTTP has no authentication: only this machine reaches the published ports, and containers of this network.
+  # For trying out, without TLS and tokens: only this machine reaches the published ports, and containers of this
+  # network. With both: docs/production.md#compose.
   KVSTORE_ALLOW_INSECURE: "true"
   KVSTORE_LOG_FORMAT: json
   # Beside 128 MiB of cache these are the most that a node holds: together well below its mem_limit.

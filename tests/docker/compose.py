@@ -11,8 +11,10 @@ from typing import Any
 
 from tests.cluster.harness import clean_environment, wait_until
 from tests.cluster.ports import PortBlock
-from tests.docker.files import ROOT
+from tests.docker.files import ROOT, yaml_of
 
+GENERATIONS = {"docker compose": ("docker", "compose"), "docker-compose": ("docker-compose",)}
+STAND_IN = "kvstore-test-prometheus:test"
 NODES = ("n1", "n2", "n3")
 PROFILES = ("grow", "loadtest", "observability")
 COMMAND_TIMEOUT_S = 900.0
@@ -42,6 +44,16 @@ def answers(*command: str) -> bool:
         return subprocess.run(command, capture_output=True, check=False, timeout=60).returncode == 0
     except OSError:
         return False
+
+
+def prometheus_image() -> str:
+    """That of PROMETHEUS_IMAGE or the pinned one, where it is here or can be pulled; else Debian's program in one."""
+    pinned = yaml_of("docker-compose.yml")["services"]["prometheus"]["image"].partition(":-")[2].rstrip("}")
+    image = os.environ.get("PROMETHEUS_IMAGE", pinned)
+    if answers("docker", "image", "inspect", image) or answers("docker", "pull", image):
+        return image
+    run(["docker", "build", "-t", STAND_IN, "tests/docker/prometheus"])
+    return STAND_IN
 
 
 @dataclass

@@ -20,11 +20,9 @@ from tests.cluster.cli_runner import Cli
 from tests.cluster.client import Client
 from tests.cluster.harness import wait_until
 from tests.cluster.stream import Stream, check_strong
-from tests.docker.compose import NODES, Compose, answers, run
-from tests.docker.files import Query, queries, yaml_of
+from tests.docker.compose import GENERATIONS, NODES, Compose, answers, prometheus_image, run
+from tests.docker.files import Query, queries
 
-GENERATIONS = {"docker compose": ("docker", "compose"), "docker-compose": ("docker-compose",)}
-STAND_IN = "kvstore-test-prometheus:test"
 pytestmark = [
     pytest.mark.timeout(1800),
     pytest.mark.skipif(not answers("docker", "info"), reason="no Docker engine answers `docker info`"),
@@ -163,11 +161,8 @@ def test_the_load_test_runs_on_two_workers_and_nothing_fails(compose: Compose) -
 
 @pytest.fixture
 def prometheus(compose: Compose) -> str:
-    """Prometheus' address: the pinned image where it is here or can be pulled, else Debian's program in one."""
-    image = yaml_of("docker-compose.yml")["services"]["prometheus"]["image"].partition(":-")[2].rstrip("}")
-    if not answers("docker", "image", "inspect", image) and not answers("docker", "pull", image):
-        run(["docker", "build", "-t", STAND_IN, "tests/docker/prometheus"])
-        compose.variables["PROMETHEUS_IMAGE"] = STAND_IN
+    """Prometheus' address."""
+    compose.variables["PROMETHEUS_IMAGE"] = prometheus_image()
     compose("up", "-d", "prometheus")
     return compose.url("PROMETHEUS_PORT")
 
