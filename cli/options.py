@@ -18,6 +18,7 @@ from click.core import ParameterSource
 from kvstore.addresses import parse_endpoints
 from kvstore.cli.ending import run
 from kvstore.cli.errors import GIVE_A_TOKEN
+from kvstore.cli.output import note
 from kvstore.durations import seconds_of
 from kvstore.errors import NoNodeReachable, ReadTimedOut
 
@@ -102,6 +103,10 @@ class Choices:
         """Those, and what the environment says. Raises UsageError."""
         from kvstore.client.credentials import Credentials  # noqa: PLC0415
 
+        if self.endpoints_from is ParameterSource.COMMANDLINE and "@" in self.named:
+            if re.search(r"\bkvs_[^,\s]*@", str(self.named)):
+                raise click.UsageError(f"--endpoints takes no token, {_SEEN_BY_OTHERS}: {GIVE_A_TOKEN}")
+            note("kvstore: others can see a password in --endpoints; give that address in KVSTORE_ENDPOINTS")
         try:
             credentials = Credentials.of(os.environ, **self.files)
             credentials.check(self._endpoints(credentials.scheme))
@@ -115,9 +120,6 @@ class Choices:
         return self._endpoints(self.credentials.scheme)
 
     def _endpoints(self, scheme: str) -> tuple[str, ...]:
-        if self.endpoints_from is ParameterSource.COMMANDLINE and "@" in self.named:
-            advice = f"{GIVE_A_TOKEN}; an address with the password of a proxy may stand in KVSTORE_ENDPOINTS"
-            raise click.UsageError(f"--endpoints takes no user or password, {_SEEN_BY_OTHERS}: {advice}")
         try:
             return parse_endpoints(self.named, scheme)
         except ValueError as fault:

@@ -55,11 +55,16 @@ def test_a_token_is_made_used_listed_and_revoked(cli: Cli, tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize(
-    "given", ["--token={}", "--token-file={}", "--endpoints=me:{}@127.0.0.1:1", "--endpoints=127.0.0.1:1?token={}"]
+    "given", ["--token={}", "--token-file={}", "--endpoints=me:kvs_{}@127.0.0.1:1", "--endpoints=127.0.0.1:1?token={}"]
 )
 def test_a_secret_among_the_arguments_is_refused_and_not_repeated(cli: Cli, given: str) -> None:
     refused = cli("get", "k", given.format(ROOT))
     assert (refused.code, ROOT in refused.err) == (ExitCode.USAGE, False)
+
+
+def test_a_password_in_an_address_is_sent_in_place_of_the_token_and_warned_of(cli: Cli) -> None:
+    ended = cli("token", "whoami", "--endpoints", cli.endpoints[0].replace("//", f"//me:{ROOT}@"), KVSTORE_TOKEN="x")
+    assert (ended.code, "KVSTORE_ENDPOINTS" in ended.err, ROOT in ended.err) == (0, True, False)
 
 
 def test_status_names_the_nodes_that_are_still_open(cli: Cli) -> None:
