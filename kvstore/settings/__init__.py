@@ -10,6 +10,7 @@ with a text that says what would be right.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from dataclasses import MISSING, dataclass, field, fields
 from pathlib import Path
@@ -66,7 +67,7 @@ def _hosts(text: str) -> tuple[str, ...]:
 
 
 def _seeds(text: str) -> tuple[Address, ...]:
-    return tuple(parse_address(one.removeprefix("http://").rstrip("/")) for one in parts(text)) if text else ()
+    return tuple(parse_address(re.sub("^https?://|/+$", "", one)) for one in parts(text)) if text else ()
 
 
 def _zone(text: str) -> str:

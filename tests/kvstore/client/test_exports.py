@@ -76,7 +76,7 @@ def test_every_code_of_the_api_has_its_error(code: str) -> None:
 def test_codes_of_errors_are_those_of_the_api() -> None:
     for code, kind in errors.KIND_OF_CODE.items():
         if kind not in (errors.BadRequest, errors.NotAllowed, errors.Unavailable, errors.ConditionFailed):
-            assert kind.code == code
+            assert kind.code == code.removeprefix("token-")
 
 
 def test_errors_can_be_handed_to_other_processes() -> None:
