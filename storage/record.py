@@ -18,6 +18,8 @@ from kvstore.storage.fences import Fences, joined
 
 Number = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
 """What fits a column of the database."""
+INTENT_TYPE = "\0intent"
+"""The content type, which no application can give, of a key that a transaction holds: cluster/protocol/intents.py."""
 
 
 class Record(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -67,6 +69,11 @@ class Record(msgspec.Struct, frozen=True, array_like=True, gc=False):
     def is_expired(self, now_ms: int) -> bool:
         """Whether its value counts as a tombstone at that Unix time in milliseconds."""
         return 0 < self.expires_at_ms <= now_ms
+
+
+def is_intent(record: Record | None) -> bool:
+    """Whether its value is none of an application's, but stands in the place of one."""
+    return record is not None and record.content_type == INTENT_TYPE
 
 
 class ReplicaState(msgspec.Struct, frozen=True, array_like=True, gc=False):

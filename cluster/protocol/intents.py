@@ -1,0 +1,185 @@
+"""Intents and decisions: the changes that a transaction is made of (transactions/transaction.py has their order). Pure.
+
+After Peng and Dabek, "Large-scale Incremental Processing Using Distributed Transactions and Notifications" (2010).
+
+An *intent* stands in the place of a key's value, under the same origin: it says what was there, what will be if its
+attempt commits, and in which register that is decided. To replicas it is a value like any other, so it is repaired and
+moved like one. Each of these changes may be proposed twice, and however late.
+"""
+
+from __future__ import annotations
+
+from msgspec import Struct, msgpack
+
+from kvstore.cluster.protocol.edits import Edit, Edited, Failed, Ran, run
+from kvstore.storage.ballot import NONE, unix_ms_of
+from kvstore.storage.record import INTENT_TYPE, Record, is_intent
+
+COMMIT_MS_MAX = 180_000
+"""An attempt that is older can't commit: that it was aborted may be forgotten by then. Longer than any timeout."""
+ABORT_KEPT_MS = COMMIT_MS_MAX + 120_000
+"""The rest is for ballots that were promised a minute before their use, and for clocks that differ."""
+VERDICT_KEPT_MS = 600_000 + 70_000
+"""Ten minutes from the answer, however long that took."""
+DECISION_TYPE = "application/x-kvstore-decision"
+
+
+class Attempt(Struct, frozen=True, array_like=True):
+    """One try of a transaction."""
+
+    register: bytes
+    """The key at which it is decided: the same for all attempts of a request, and of its repetitions."""
+    number: int
+    """Drawn by chance."""
+    slot: int
+    """Of its coordinator."""
+    began_ms: int
+    """By that one's ballots."""
+
+
+class Intent(Struct, frozen=True, array_like=True):
+    """The value of a key that is locked."""
+
+    attempt: Attempt
+    version: int
+    """The ballot that first bore it, and the version of `after`. A lock that comes again, late, has another."""
+    before: Record
+    after: Record | None
+    """None where the key is only read."""
+
+
+class Applied(Struct, frozen=True, array_like=True, tag=1):
+    """All edits are."""
+
+    results: list[Edited]
+
+
+class Verdict(Struct, frozen=True, array_like=True):
+    """How a request has ended."""
+
+    number: int
+    """Of the attempt that ended it."""
+    versions: dict[bytes, int]
+    """Of the intents that are committed, by key."""
+    fingerprint: bytes
+    answer: Applied | Failed
+    """These two for who asks again."""
+
+    def version_of(self, attempt: Attempt, key: bytes) -> int:
+        """Which intent of that attempt is committed at the key; NONE for none."""
+        return self.versions.get(key, NONE) if attempt.number == self.number else NONE
+
+
+class Decision(Struct, frozen=True, array_like=True):
+    """The value of a register."""
+
+    verdict: Verdict | None = None
+    aborted: tuple[int, ...] = ()
+    """The numbers of attempts that must not give the verdict."""
+    kept_until_ms: int = 0
+    is_needed: bool = False
+    """Whether an intent that it commits may still stand. So long it does not expire."""
+
+    def record(self, ballot: int) -> Record:
+        """As it is proposed."""
+        return Record(ballot, ballot, False, _encode(self), DECISION_TYPE, 0 if self.is_needed else self.kept_until_ms)
+
+
+class Lock(Struct, frozen=True, array_like=True, tag=5):
+    """Put an intent in the value's place, if there is none and all of the edits apply."""
+
+    attempt: Attempt
+    edits: tuple[Edit, ...]
+    waits: bool = False
+    """For the end of another's intent."""
+    holds_others: bool = False
+    """Then it goes before those that keep nobody waiting."""
+    now_ms: int = 0
+
+    def apply(self, base: Record | None, ballot: int) -> Record | None:
+        """base: where the key is absent a tombstone, as old as the floor."""
+        assert base is not None
+        if is_intent(base) or not isinstance(ran := run(self.edits, base, ballot), Ran):
+            return None
+        after = ran.record if any(edit.writes for edit in self.edits) else None
+        intent = _encode(Intent(self.attempt, ballot, base, after))
+        return Record(ballot, base.origin, False, intent, INTENT_TYPE, 0, ran.record.fences)
+
+
+class Unlock(Struct, frozen=True, array_like=True, tag=6):
+    """End this attempt's intent: with its value if it is the one that was committed, else with what was there."""
+
+    attempt: Attempt
+    committed: int = NONE
+    """See Verdict.version_of."""
+    now_ms = 0
+
+    def apply(self, base: Record | None, ballot: int) -> Record | None:
+        """None where it has ended already."""
+        if base is None or (intent := intent_of(base)) is None or intent.attempt != self.attempt:
+            return None
+        record = intent.after if intent.after is not None and self.commits(intent) else intent.before
+        return record.under(ballot, weak=False).bearing(base.fences)
+
+    def commits(self, intent: Intent) -> bool:
+        """Whether that is the very intent that the verdict names."""
+        return intent.version == self.committed
+
+
+class Decide(Struct, frozen=True, array_like=True, tag=7):
+    """Give this verdict, unless there is one or the attempt is aborted. Without one: abort it, unless it gave one."""
+
+    attempt: Attempt
+    verdict: Verdict | None = None
+    now_ms = 0
+
+    def apply(self, base: Record | None, ballot: int) -> Record | None:
+        """An attempt that has lost is remembered for as long as it could win where all is forgotten."""
+        was, number, began_ms = decision_of(base), self.attempt.number, self.attempt.began_ms
+        until_ms = max(was.kept_until_ms, began_ms + ABORT_KEPT_MS)
+        if was.verdict is not None or number in was.aborted:
+            now = Decision(was.verdict, was.aborted, until_ms, was.is_needed)
+        elif self.verdict is None or self.is_too_late(ballot):
+            now = Decision(None, (*was.aborted, number), until_ms)
+        else:
+            now = Decision(self.verdict, (), max(until_ms, began_ms + VERDICT_KEPT_MS), bool(self.verdict.versions))
+        return None if now == was else now.record(ballot)
+
+    def is_too_late(self, ballot: int) -> bool:
+        """By the ballot, which is above all that the register has forgotten, however long its proposer was paused."""
+        return unix_ms_of(ballot) > self.attempt.began_ms + COMMIT_MS_MAX
+
+
+class Close(Struct, frozen=True, array_like=True, tag=8):
+    """No intent is left that the verdict of the attempt with this number commits: it may expire."""
+
+    number: int
+    now_ms = 0
+
+    def apply(self, base: Record | None, ballot: int) -> Record | None:
+        """None where that is known."""
+        was = decision_of(base)
+        if not was.is_needed or was.verdict is None or was.verdict.number != self.number:
+            return None
+        return Decision(was.verdict, (), was.kept_until_ms).record(ballot)
+
+
+TransactionStep = Lock | Unlock | Decide | Close
+_encode = msgpack.Encoder().encode
+_decode_intent, _decode_decision = msgpack.Decoder(Intent).decode, msgpack.Decoder(Decision).decode
+
+
+def intent_of(record: Record | None) -> Intent | None:
+    """Of a record that has come with its value."""
+    return _decode_intent(record.value or b"") if record is not None and is_intent(record) else None
+
+
+def decision_of(record: Record | None) -> Decision:
+    """Of a register's record."""
+    return _decode_decision(record.value) if record is not None and record.value else Decision()
+
+
+def visible(record: Record | None) -> Record | None:
+    """What is shown to who does not wait for a transaction: in the place of an intent, what was there before."""
+    intent = intent_of(record)
+    return record if intent is None else intent.before

@@ -1,0 +1,160 @@
+"""One attempt of a transaction, and what others do for one that was left. No I/O: tests/protocol runs this as it is.
+
+    lock      each key gets an intent, those that are only compared or read, too
+    confirm   all intents still stand
+    decide    the verdict goes into a register, unless somebody has aborted the attempt there: this is the commit
+    unlock    each intent becomes its value, or what was there
+
+Why confirm: plain and weak writes don't ask what is there, so they can go over an intent. Once it is known that all
+intents stood at one moment, that is when the transaction happens; what goes over one later comes after it, whichever
+way it is decided. All that depends on a value waits for the intent's end (coordination/writing/lines.py).
+
+Nobody waits in a circle: who asks for all keys at once waits for none, and who waits takes them in byte order.
+
+A request that may be repeated is a transaction whose register is named after it. Of its attempts one gives the verdict.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+
+from msgspec.structs import replace
+
+from kvstore.cluster.protocol.edits import Edit, Edited, Failed, Ran, Unsuitable, run
+from kvstore.cluster.protocol.intents import (
+    Applied,
+    Attempt,
+    Decide,
+    Intent,
+    Lock,
+    TransactionStep,
+    Unlock,
+    Verdict,
+    decision_of,
+    intent_of,
+)
+from kvstore.cluster.protocol.messages import Outcome, Settled
+from kvstore.cluster.requests import Conflict, Overloaded, Unavailable, Unknown
+from kvstore.cluster.transactions.outcomes import Ended, NameReused, TransactionRequest
+from kvstore.storage.ballot import NONE
+
+TOLD_BYTES_MAX = 16 << 20
+"""Of the values that one transaction reads: they are kept with its verdict."""
+BUSY = Overloaded(0.1)
+
+Propose = Callable[[Sequence[tuple[bytes, TransactionStep]]], Awaitable[Sequence[Outcome]]]
+"""Proposes all at once. What is not Settled, or a Conflict, may take effect all the same."""
+
+
+class Transaction:
+    """One attempt; used once."""
+
+    def __init__(self, request: TransactionRequest, attempt: Attempt, propose: Propose) -> None:
+        self._request, self.attempt, self._propose = request, attempt, propose
+        self._places: dict[bytes, list[int]] = {}
+        for place, (key, _) in enumerate(request.edits):
+            self._places.setdefault(key, []).append(place)
+        self.intents: dict[bytes, Intent | None] = {}
+        """Of the keys that may be locked; None where that is not known."""
+        self._replicas: tuple[str, ...] = ()
+        self.may_close = False
+        """Whether it has committed, and none of its intents is left."""
+
+    async def run(self, *, in_order: bool) -> Ended | NameReused | Unknown | Unavailable | Overloaded:
+        """After the last two it is surely not applied, and another attempt may follow."""
+        answer = await self._lock_all(in_order) or await self.confirm() or self._answer()
+        is_change = isinstance(answer, Applied) and any(edit.writes for _, edit in self._request.edits)
+        if isinstance(answer, Applied | Failed) and (is_change or self._request.once is not None):
+            return await self._decide(answer)
+        await self.unlock(None)
+        return Ended(answer, self._replicas) if isinstance(answer, Applied | Failed) else answer
+
+    async def _lock_all(self, in_order: bool) -> Failed | Unavailable | Overloaded | None:
+        keys, now_ms = sorted(self._places), self._request.edits[0][1].now_ms
+        for some in [[key] for key in keys] if in_order else [keys]:
+            waits, holds = len(some) == 1, bool(self.intents)
+            locks = [(key, Lock(self.attempt, self._edits(key), waits, holds, now_ms)) for key in some]
+            obstacles = list(filter(None, map(self._locked, some, await self._propose(locks))))
+            if obstacles:
+                return min(obstacles, key=lambda one: one.place if isinstance(one, Failed) else float("inf"))
+        return None
+
+    def _locked(self, key: bytes, outcome: Outcome) -> Failed | Unavailable | Overloaded | None:
+        """What stands in the way, if anything. An edit that failed at any moment is reason enough to apply none."""
+        if not isinstance(outcome, Settled | Conflict):
+            if outcome != BUSY:
+                self.intents[key] = None
+            return outcome if isinstance(outcome, Unavailable | Overloaded) else BUSY
+        self._replicas = outcome.replicas
+        if isinstance(outcome, Conflict):
+            return Failed(self._places[key][0], outcome)
+        if (intent := intent_of(outcome.record)) is None:
+            failed = run(self._edits(key), outcome.record, NONE)
+            assert isinstance(failed, Failed), "else it would be locked"
+            return replace(failed, place=self._places[key][failed.place])
+        if intent.attempt != self.attempt:
+            return BUSY
+        self.intents[key] = intent
+        return None
+
+    async def confirm(self) -> Overloaded | None:
+        """To lock what one holds changes nothing, and tells of the intent."""
+        if len(self.intents) == 1:
+            return None
+        outcomes = await self._propose([(key, Lock(self.attempt, ())) for key in self.intents])
+        found = [intent_of(one.record) if isinstance(one, Settled) else None for one in outcomes]
+        return None if found == list(self.intents.values()) else BUSY
+
+    def _answer(self) -> Applied | Failed:
+        results: dict[int, Edited] = {}
+        for key, intent in self.intents.items():
+            ran = intent and run(self._edits(key), intent.before, intent.version)
+            assert isinstance(ran, Ran), "else it would not be locked"
+            results.update(zip(self._places[key], ran.results, strict=True))
+        ordered, left = [results[place] for place in range(len(results))], TOLD_BYTES_MAX
+        for place, result in enumerate(ordered):
+            if result.told is not None and (left := left - len(result.told.value or b"")) < 0:
+                return Failed(place, Unsuitable("too-large", result.told.origin))
+        return Applied(ordered)
+
+    async def _decide(self, answer: Applied | Failed) -> Ended | NameReused | Unknown | Overloaded:
+        once, needed = self._request.once, self._request.needed
+        versions = {key: one.version for key, one in self.intents.items() if one and isinstance(answer, Applied)}
+        ours = Verdict(self.attempt.number, versions, *((once.fingerprint, answer) if once else (b"", Applied([]))))
+        version = next(iter(versions.values())) if len(versions) == 1 else None
+        (outcome,) = await self._propose([(self.attempt.register, Decide(self.attempt, ours))])
+        if not isinstance(outcome, Settled):
+            return Unknown(needed, 0, (), version)  # who meets an intent finds out
+        verdict = decision_of(outcome.record).verdict
+        is_ours, is_unlocked = verdict is not None and verdict.number == ours.number, await self.unlock(verdict)
+        self.may_close = is_ours and is_unlocked and bool(versions)
+        if verdict is None:
+            return BUSY
+        if verdict.fingerprint != ours.fingerprint:
+            return NameReused()
+        if versions and not is_unlocked and len(self._replicas) < needed:  # more copies than a majority were asked for
+            return Unknown(needed, len(self._replicas), self._replicas, version if is_ours else None)
+        return Ended(answer if is_ours else verdict.answer, self._replicas, is_replay=not is_ours)
+
+    async def unlock(self, verdict: Verdict | None) -> bool:
+        """Whether all intents are known to have ended."""
+        outcomes = await self._propose([(key, _unlock(self.attempt, key, verdict)) for key in self.intents])
+        copies = [one.replicas for one in outcomes if isinstance(one, Settled)]
+        if copies and len(copies) == len(outcomes):
+            self._replicas = copies[0]
+        return len(copies) == len(outcomes)
+
+    def _edits(self, key: bytes) -> tuple[Edit, ...]:
+        return tuple(self._request.edits[place][1] for place in self._places[key])
+
+
+async def resolve(attempt: Attempt, key: bytes, propose: Propose) -> bool:
+    """Ends an intent in its coordinator's place, which is safe at any time; whether that is known to be done."""
+    (outcome,) = await propose([(attempt.register, Decide(attempt))])
+    if isinstance(outcome, Settled):
+        (outcome,) = await propose([(key, _unlock(attempt, key, decision_of(outcome.record).verdict))])
+    return isinstance(outcome, Settled)
+
+
+def _unlock(attempt: Attempt, key: bytes, verdict: Verdict | None) -> Unlock:
+    return Unlock(attempt, NONE if verdict is None else verdict.version_of(attempt, key))
