@@ -83,6 +83,10 @@ class BallotClock:
         """No ballot that was given out or absorbed is above this one."""
         return (self._last << SLOT_BITS) | (SLOTS_MAX - 1)
 
+    def latest_ms(self) -> int:
+        """The time that the next ballot will bear."""
+        return max(self.now_ms(), unix_ms_of(self.highest))
+
     def absorb(self, ballot: int) -> None:
         """From now on ballots are above this one, which another node gave out.
 

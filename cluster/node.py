@@ -41,6 +41,7 @@ from kvstore.cluster.protocol.lock_messages import LockRequest
 from kvstore.cluster.protocol.messages import (
     AcceptMany,
     Answer,
+    AskRunning,
     DigestRead,
     Forward,
     ForwardMany,
@@ -83,6 +84,7 @@ from kvstore.cluster.replica.marks import PartitionMarks
 from kvstore.cluster.replica.replica import Replica
 from kvstore.cluster.requests import FencedReadOutcome, ReadRequest
 from kvstore.cluster.tasks import Tasks, settle, until
+from kvstore.cluster.transactions.transactions import Transactions
 from kvstore.cluster.wall_watch import WallWatch
 from kvstore.storage.engine import Engine
 from kvstore.storage.group_commit import GroupCommit
@@ -207,6 +209,7 @@ class ClusterNode:
         parts = Parts(
             self.context, self.replica, engine, commits, self.marks, self.trees, self.fitness, tasks, topology, slot
         )
+        self.transactions = Transactions(parts, self.coordinator, self.primary.lines)
         self.register = TopologyRegister(parts, self.learn)
         self.recollection = Recollection(
             parts,
@@ -253,6 +256,7 @@ class ClusterNode:
         self._tasks.spawn(self.locks.keeper.run(), "watch leases")
         self._tasks.spawn(self._heartbeats.run(self._keep_in_touch), "heartbeat")
         self._tasks.spawn(self.mover.run(), "change the members")
+        self._tasks.spawn(self.transactions.run(), "finish transactions")
         self.mover.entered()
 
     def learn(self, topology: Topology) -> None:
@@ -344,6 +348,8 @@ class ClusterNode:
             self._heartbeats.handle(request, respond, token)  # type: ignore[arg-type]
         elif kind is RaisePromise or kind is Inventory:
             self.recollection.witness.handle(request, respond, token)  # type: ignore[arg-type]
+        elif kind is AskRunning:
+            self.transactions.handle(request, respond, token)  # type: ignore[arg-type]
         elif kind in _FLOORS:
             self.floor_member.handle(request, respond, token)  # type: ignore[arg-type]
         elif kind in _COMPARING:

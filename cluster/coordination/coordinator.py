@@ -32,8 +32,9 @@ from kvstore.cluster.coordination.writing.weak_writing import WeakWriter
 from kvstore.cluster.levels import Level, fitted
 from kvstore.cluster.membership.fitness import Bar, Fitness
 from kvstore.cluster.membership.topology import Topology
-from kvstore.cluster.protocol.changes import Change, Put, highest_seen
-from kvstore.cluster.protocol.messages import Outcome, Settled
+from kvstore.cluster.protocol.changes import Put, highest_seen
+from kvstore.cluster.protocol.intents import intent_of
+from kvstore.cluster.protocol.messages import Change, Outcome, Settled
 from kvstore.cluster.protocol.reader import Agreed, NeedsSettling, Newest, StrongRead, WeakRead
 from kvstore.cluster.protocol.room import change_needs_room
 from kvstore.cluster.replica.replica import Replica
@@ -56,10 +57,11 @@ from kvstore.cluster.requests import (
 )
 from kvstore.cluster.tasks import safely
 from kvstore.storage.keyspace import partition_of
-from kvstore.storage.record import Record
+from kvstore.storage.record import Record, is_intent
 
 TOGETHER_BYTES_MAX = 16 * 1024
 """A larger value is forwarded by itself, so that the others do not wait for its bytes."""
+SETTLE_S = 5.0
 
 
 class Coordinator:
@@ -80,6 +82,7 @@ class Coordinator:
         self._weak_writer, self._primary, self._turn = weak_writer, primary, 0
         self._digest_reads = DigestReads(context)
         self._granted = GrantedFences(self.read, lambda: topology().majority)
+        self._settling: set[bytes] = set()
         self.forwarded = 0
         """Changes of which another node was the primary."""
 
@@ -90,7 +93,7 @@ class Coordinator:
         began_s, left_s = self._context.clock.monotonic_s(), request.timeout_s
         if request.fence is not None:
             refusal: WriteOutcome | None = self._why_not_here(request)
-            refusal = refusal or await self._why_not_under(request.fence, request.key, left_s)
+            refusal = refusal or await self.why_not_under(request.fence, request.key, left_s)
             if refusal is not None:
                 return refusal
             left_s -= self._context.clock.monotonic_s() - began_s
@@ -124,12 +127,15 @@ class Coordinator:
             self._weak_writer.submit(batch, to_begin, first.level)
 
     def _why_not_here(self, request: WriteRequest) -> NoRoom | Unavailable | None:
+        return self.why_not_here(request.needed, needs_room=request.value is not None)
+
+    def why_not_here(self, needed: int, *, needs_room: bool) -> NoRoom | Unavailable | None:
         """What a client is told whose write must not begin at this node, while others may take it."""
         is_stuck, why = bool(self._fitness.bars & Bar.STUCK), self._fitness.why
-        if (request.value is not None or is_stuck) and (reason := why(Bar.READ_ONLY)) is not None:
+        if (needs_room or is_stuck) and (reason := why(Bar.READ_ONLY)) is not None:
             return NoRoom(reason)
         if (reason := why(Bar.STUCK) or why(Bar.BAD_CLOCK)) is not None:
-            return Unavailable(request.needed, 0, (), reason)
+            return Unavailable(needed, 0, (), reason)
         return None
 
     def submit_one(self, key: bytes, change: Change, needed: int, deadline_s: float, on_outcome: OnOutcome) -> None:
@@ -199,7 +205,7 @@ class Coordinator:
         if may_be_alone and own in slots and votes((own,)) and self._is_readable(own):
             state = self._replica.peek_committed(request.key)
             if state is not None:
-                on_outcome(Found(self.shown(state.record), 1, (topology.by_slot[own].name,)))
+                on_outcome(Found(self.shown(request.key, state.record), 1, (topology.by_slot[own].name,)))
                 return
         alive = self._nearest_first(slots)
         if votes(alive) < request.needed:
@@ -220,7 +226,7 @@ class Coordinator:
     async def read_fenced(self, request: ReadRequest, fence: Fence) -> FencedReadOutcome:
         """Reads a key at the strong level, once it remembers the fence: from then on no earlier holder writes there."""
         deadline_s = self._context.clock.monotonic_s() + request.timeout_s
-        refusal = await self._why_not_under(fence, request.key, request.timeout_s)
+        refusal = await self.why_not_under(fence, request.key, request.timeout_s)
         if refusal is not None:
             return refusal
         change = settle(self._context, fence)
@@ -238,7 +244,7 @@ class Coordinator:
         heard = outcome.replicas if isinstance(outcome, Unknown) else ()
         return TimedOut(request.needed, len(heard), heard)
 
-    async def _why_not_under(
+    async def why_not_under(
         self, fence: Fence, key: bytes, timeout_s: float
     ) -> Conflict | BadFence | Unavailable | Overloaded | None:
         """Why the key must not be asked under this fence; None when it may be, and then it has the last word.
@@ -254,9 +260,19 @@ class Coordinator:
                 return Conflict(version, found.acks, found.replicas, fence=seen)
         return refusal
 
-    def shown(self, record: Record | None) -> Record | None:
-        """What a weak read makes of a record: an expired value is not there."""
+    def shown(self, key: bytes, record: Record | None) -> Record | None:
+        """What a weak read makes of a record: an expired value is not there, nor yet that of a transaction."""
+        if (intent := intent_of(record)) is not None:
+            record = intent.before
+            self._have_settled(key)
         return record.deleted() if record and is_expired(self._context, record) else record
+
+    def _have_settled(self, key: bytes) -> None:
+        """An intent that was left would else hide its value from weak reads until a strong one comes."""
+        if key not in self._settling:
+            self._settling.add(key)
+            majority, deadline_s = self._topology().majority, self._context.clock.monotonic_s() + SETTLE_S
+            self.submit_one(key, settle(self._context), majority, deadline_s, lambda _: self._settling.discard(key))
 
     def _nearest_first(self, slots: tuple[int, ...]) -> tuple[int, ...]:
         """The live replicas: this node first if it is one, the others in turn, so that they share the reading."""
@@ -321,13 +337,13 @@ class _Reading:
         names = self._topology.names(end.slots)
         if end.record is not None:  # whoever read it here and writes here next means to replace it
             context.ballots.absorb(end.record.ballot)
-        shown = self._coordinator.shown(end.record) if isinstance(end, Newest) else end.record
+        shown = self._coordinator.shown(self._request.key, end.record) if isinstance(end, Newest) else end.record
         safely(self._on_outcome, Found(shown, len(names), names))
         Repair(context, self._topology, self._request.key).begin(end.record, self._read.held)
 
     def _settled(self, outcome: Outcome) -> None:
         """What the primary made of it; a read that met trouble may simply begin anew."""
-        if isinstance(outcome, Settled):
+        if isinstance(outcome, Settled) and not is_intent(outcome.record):  # an older primary does not wait for one
             names = tuple(sorted({*outcome.replicas, *self._topology.names(self._read.held)}))
             safely(self._on_outcome, Found(outcome.record, len(names), names))
         elif isinstance(outcome, Unavailable | Overloaded):

@@ -18,8 +18,7 @@ from kvstore.cluster.clock import Clock
 from kvstore.cluster.link.transport import Transport
 from kvstore.cluster.membership.fitness import Roster
 from kvstore.cluster.membership.topology import Topology
-from kvstore.cluster.protocol.changes import Change
-from kvstore.cluster.protocol.messages import Answer, Outcome, Read, Refused, Request, UnderEpoch
+from kvstore.cluster.protocol.messages import Answer, Change, Outcome, Read, Refused, Request, UnderEpoch
 from kvstore.cluster.protocol.quorum import Quorum, Verdict, Votes, quorum_of
 from kvstore.cluster.protocol.steps import Answers, Ask, Pause, Propose, Step
 from kvstore.cluster.tasks import safely

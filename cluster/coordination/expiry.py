@@ -10,7 +10,7 @@ from __future__ import annotations
 from kvstore.cluster.coordination.drive import Context
 from kvstore.cluster.protocol.changes import Settle
 from kvstore.cluster.requests import Fence
-from kvstore.storage.record import Record
+from kvstore.storage.record import Record, is_intent
 
 
 def is_expired(context: Context, record: Record | None) -> bool:
@@ -19,12 +19,12 @@ def is_expired(context: Context, record: Record | None) -> bool:
 
 
 def is_doubtful(context: Context, record: Record | None) -> bool:
-    """Whether a strong read has to let the primary say what became of the value.
+    """Whether a strong read has to let the primary say what became of the value, or of an intent.
 
     A node that knows its clock to be wrong can't say of any value that it is still there.
     """
     if record is None or record.expires_at_ms == 0:
-        return False
+        return is_intent(record)
     return not context.roster.is_clock_right or is_expired(context, record)
 
 

@@ -21,6 +21,8 @@ from kvstore.cluster.link.handshake import Identity, Rejected, encode_greeting
 from kvstore.cluster.link.tls import Tls, TlsLayer
 from kvstore.cluster.membership.topology import Member, Topology, decode_topology, encode_topology
 from kvstore.cluster.protocol.changes import Merge
+from kvstore.cluster.protocol.edits import Edit, Edited
+from kvstore.cluster.protocol.intents import Decide, Lock
 from kvstore.cluster.protocol.messages import (
     Accept,
     DigestRead,
@@ -106,6 +108,8 @@ def _value_bytes(bearer: Accept | Held | Promised | Settled | Merge) -> int:
 
 def _change_bytes(forward: Forward) -> int:
     change = forward.change
+    if isinstance(change, Edit | Lock | Decide):
+        return len(encode(change))
     return _value_bytes(change) if isinstance(change, Merge) else len(getattr(change, "value", None) or b"")
 
 
@@ -117,7 +121,9 @@ _EXTRA_BYTES: dict[type, Callable[[Any], int]] = {
     ForwardMany: lambda many: sum(MESSAGE_OVERHEAD_BYTES + len(key) + len(put.value or b"") for key, put in many.puts),
     Held: _value_bytes,
     Promised: _value_bytes,
-    Forwarded: lambda forwarded: _value_bytes(forwarded.outcome) if type(forwarded.outcome) is Settled else 0,
+    Forwarded: lambda forwarded: size_of(forwarded.outcome) - MESSAGE_OVERHEAD_BYTES,
+    Settled: _value_bytes,
+    Edited: lambda edited: len(edited.told.value) if edited.told else 0,
     Scanned: lambda _: SCAN_VALUE_BYTES_MAX,
     WrongEpoch: lambda refusal: len(refusal.topology),
     UnderEpoch: lambda late: size_of(late.request),

@@ -28,11 +28,12 @@ from kvstore.cluster.levels import majority
 from kvstore.cluster.link.transport import ask
 from kvstore.cluster.moving.holdings import size_of
 from kvstore.cluster.moving.pace import Pace
-from kvstore.cluster.protocol.changes import RENEW, Change, Merge
+from kvstore.cluster.protocol.changes import RENEW, Merge
 from kvstore.cluster.protocol.messages import (
     Accept,
     AcceptedMany,
     AcceptMany,
+    Change,
     Held,
     Outcome,
     Read,

@@ -14,7 +14,7 @@ import msgspec
 from kvstore.cluster.requests import ALWAYS, FENCES_MAX, Condition, Conflict, Fence
 from kvstore.storage.ballot import NONE, unix_ms_of
 from kvstore.storage.fences import joined
-from kvstore.storage.record import Number, Record
+from kvstore.storage.record import Number, Record, is_intent
 
 OLDEST = NONE + 1
 """The lowest ballot that there is: every write's is above it."""
@@ -36,7 +36,7 @@ class Put(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
 
     def apply(self, base: Record | None, ballot: int) -> Record | None:
         """The record to propose under this ballot, or None when the condition does not hold or the fence is too low."""
-        if not self.condition.holds(base):
+        if not self.condition.holds(base) or (is_intent(base) and not is_plain_put(self)):
             return None
         fences = base.fences if base is not None else None
         if self.fence is not None:
@@ -73,10 +73,10 @@ class Merge(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2):
     record: Record
 
     def apply(self, base: Record | None, ballot: int) -> Record | None:
-        """The weak write under a new ballot, or None when the key holds something newer."""
+        """The weak write under a new ballot, or None when the key holds something newer, or may come to."""
         if base is None:
             return self.record.under(ballot, weak=True)
-        if base.origin >= self.record.origin:
+        if base.origin >= self.record.origin or is_intent(base):
             return None
         return self.record.under(ballot, weak=True).bearing(base.fences)
 
@@ -154,7 +154,7 @@ class Computed(msgspec.Struct, frozen=True, gc=False):
     is_new: bool
 
 
-def is_plain_put(change: Change | Compute) -> bool:
+def is_plain_put(change: object) -> bool:
     """Whether it asks for nothing but to be written."""
     return type(change) is Put and change.condition == ALWAYS and change.fence is None
 
@@ -173,6 +173,5 @@ def is_one_too_many(base: Record | None, fence: Fence) -> bool:
     return fence.lock not in base.fences and len(base.fences) >= FENCES_MAX
 
 
-Change = Put | Merge | Settle
 SETTLE = Settle()
 RENEW = Settle(renew=True)

@@ -78,6 +78,7 @@ class Unsuitable(Struct, frozen=True, array_like=True, tag=8):
     version: int | None
     number: str | None = None
     """What the counter stays at, where the sum was out of range."""
+    replicas: tuple[str, ...] = ()
 
 
 class Edit(Struct, frozen=True, array_like=True, tag=4):
@@ -111,7 +112,9 @@ class Edit(Struct, frozen=True, array_like=True, tag=4):
         ran = run([self], base, version)
         if isinstance(ran, Ran):
             return replace(ran.results[0], replicas=replicas)
-        return replace(ran.why, acks=len(replicas), replicas=replicas) if isinstance(ran.why, Conflict) else ran.why
+        if isinstance(ran.why, Conflict):
+            return replace(ran.why, acks=len(replicas), replicas=replicas)
+        return replace(ran.why, replicas=replicas)
 
 
 class Ran(NamedTuple):

@@ -12,6 +12,7 @@ from __future__ import annotations
 from msgspec import Struct, msgpack
 
 from kvstore.cluster.protocol.edits import Edit, Edited, Failed, Ran, run
+from kvstore.cluster.requests import Overloaded
 from kvstore.storage.ballot import NONE, unix_ms_of
 from kvstore.storage.record import INTENT_TYPE, Record, is_intent
 
@@ -22,6 +23,8 @@ ABORT_KEPT_MS = COMMIT_MS_MAX + 120_000
 VERDICT_KEPT_MS = 600_000 + 70_000
 """Ten minutes from the answer, however long that took."""
 DECISION_TYPE = "application/x-kvstore-decision"
+BUSY = Overloaded(0.05)
+"""Another holds the key, or has come between: worth a new attempt at once."""
 
 
 class Attempt(Struct, frozen=True, array_like=True):

@@ -11,7 +11,9 @@ from typing import Annotated, ClassVar
 
 import msgspec
 
-from kvstore.cluster.protocol.changes import Change, Put, Settle
+from kvstore.cluster.protocol.changes import Merge, Put, Settle
+from kvstore.cluster.protocol.edits import Edit, Edited, Unsuitable
+from kvstore.cluster.protocol.intents import TransactionStep
 from kvstore.cluster.protocol.lock_messages import LockReply, LockRequest
 from kvstore.cluster.protocol.moving_messages import MovingReply, MovingRequest
 from kvstore.cluster.protocol.repair_messages import Inventory, RaisePromise, RepairReply, RepairRequest
@@ -20,9 +22,10 @@ from kvstore.storage.ballot import NONE, Ballot
 from kvstore.storage.engine import ScanEntry
 from kvstore.storage.record import Record
 
-FIXED_PROTOCOL, MOVING_PROTOCOL = 4, 5
-"""Versions of all this: with fixed members, and with members that change. The second only adds messages, and fields at
-the end of others, which nodes of the first pass over; its messages go to nobody who has not said that he speaks it."""
+FIXED_PROTOCOL, MOVING_PROTOCOL, EDITING_PROTOCOL = 4, 5, 6
+"""Versions of all this: with fixed members, with members that change, and with edits, transactions and watches. Each
+only adds messages, and fields at the end of others, which older nodes pass over; its messages go to nobody who has not
+said that he speaks it."""
 KEY_BYTES_MAX = 1_024
 """Applications and peers are held to it. A key stands in the request line, three characters a byte when escaped: two
 of them fit aiohttp's 8,190."""
@@ -123,7 +126,14 @@ class Settled(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=6):
     replicas: tuple[str, ...]
 
 
-Outcome = Written | Conflict | Unavailable | Overloaded | Unknown | Settled
+Change = Put | Merge | Settle | Edit | TransactionStep
+Outcome = Written | Conflict | Unavailable | Overloaded | Unknown | Settled | Edited | Unsuitable
+
+
+class Running(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=60):
+    """Whether the attempt is."""
+
+    is_so: bool
 
 
 class Forwarded(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=27):
@@ -279,6 +289,13 @@ class Heartbeat(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=10):
     protocol: int = FIXED_PROTOCOL
 
 
+class AskRunning(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=60):
+    """Is your attempt of a transaction with this number still under way?"""
+
+    grant: ClassVar[type] = Running
+    number: int
+
+
 class UnderEpoch(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=50):
     """A request of a conversation that runs under this epoch, whichever its node has entered since."""
 
@@ -305,6 +322,7 @@ Request = (
     | ForwardMany
     | Scan
     | Heartbeat
+    | AskRunning
     | RepairRequest
     | LockRequest
     | UnderEpoch
@@ -325,6 +343,7 @@ Reply = (
     | ForwardedMany
     | Scanned
     | Alive
+    | Running
     | RepairReply
     | LockReply
     | MovingReply

@@ -31,6 +31,9 @@ What must not be lost between these lines, each found the hard way by somebody:
   before was not told. So they count where all that promise tell them, or where an accept of ours bore them.
 * A reader's fence (Settle.fence) is no write: the record is proposed once more, with the fence, under its own origin.
   What comes of it is known by its ballot alone, and an attempt that fails has only closed the door to earlier holders.
+* What an edit writes follows from what was there, and one origin must not name two values: the retry that meets anything
+  but its own write, or what that was made of, is Uncertain. The steps of a transaction need none of this care, for
+  twice is once to them: nothing is said of one that has not ended.
 * A prepared ballot (promised with the last accept) is used only while this node's own replica still shows that
   promise and that record; see prepared.py.
 """
@@ -42,8 +45,10 @@ from collections.abc import Callable, Generator
 import msgspec
 
 from kvstore.cluster.protocol.acceptor import newest
-from kvstore.cluster.protocol.changes import Change, Compute, Merge, Put, Settle, is_plain_put
-from kvstore.cluster.protocol.messages import Accept, Accepted, Held, Prepare, Promised, Read, Refused, Reply
+from kvstore.cluster.protocol.changes import OLDEST, Compute, Merge, Put, Settle, is_plain_put
+from kvstore.cluster.protocol.edits import Edit
+from kvstore.cluster.protocol.intents import Lock, TransactionStep
+from kvstore.cluster.protocol.messages import Accept, Accepted, Change, Held, Prepare, Promised, Read, Refused, Reply
 from kvstore.cluster.protocol.prepared import Prepared, PreparedBallots
 from kvstore.cluster.protocol.quorum import Votes
 from kvstore.cluster.protocol.steps import Answers, Ask, Pause
@@ -57,6 +62,8 @@ class Chosen(msgspec.Struct, frozen=True, gc=False):
     record: Record
     slots: tuple[int, ...]
     """The replicas known to have it on disk."""
+    over: Record | None = None
+    """What the change was applied to, where it had a conversation of its own."""
 
 
 class Refuted(msgspec.Struct, frozen=True, gc=False):
@@ -74,6 +81,7 @@ class Uncertain(msgspec.Struct, frozen=True, gc=False):
 
 
 Steps = Generator[Ask | Pause, Answers, Chosen | Refuted | Uncertain]
+_STRAIGHT = Put | Compute | TransactionStep
 
 
 def _no_clock() -> int:
@@ -107,6 +115,8 @@ class Proposer:
         """The origin of our value once an accept bears it: from here on nobody may say `not applied`."""
         self._sent_under = NONE
         """The lowest ballot of our accepts that may have been chosen."""
+        self._over: Record | None = None
+        self._is_repeatable = isinstance(change, TransactionStep)
         self._floor = NONE
         """Up to here the key may have been deleted for good, as those say that promised the last ballot."""
         self.promised = self.accepted = 0
@@ -117,7 +127,8 @@ class Proposer:
 
         It asks for that accept once more: who has it says so, and it is one accept all the same.
         """
-        self.sent, self._sent_under = begun.record.origin, begun.record.ballot
+        if not self._is_repeatable:
+            self.sent, self._sent_under = begun.record.origin, begun.record.ballot
         ended = yield from self._ask_to_accept(begun, is_new=True)
         if ended is not None:
             return ended
@@ -178,9 +189,9 @@ class Proposer:
         if proposal is None:
             assert base is not None, "an absent key is agreed on by every majority"
             proposal = base.under(ballot, base.weak)
-        else:
+        elif not self._is_repeatable:
             if not self.is_own(base):  # else an earlier accept of ours may have been chosen, and nothing rules it out
-                self._sent_under = ballot
+                self._sent_under, self._over = ballot, base
             self.sent = proposal.origin
         # After a merge comes the next weak write, if anything: a promise would stand in its way.
         next_ballot = NONE if isinstance(self.change, Merge) else self._tick(ballot)
@@ -197,7 +208,7 @@ class Proposer:
         promising = [slot for slot, answer in answers if type(answer) is Accepted and answer.promised_next]
         if self._votes(promising) >= self.majority:
             self._prepared.put(self.key, accept.next_ballot, accept.record)
-        return Chosen(accept.record, slots) if is_new else Refuted(accept.record, slots)
+        return Chosen(accept.record, slots, self._over) if is_new else Refuted(accept.record, slots)
 
     def note_failed_accept(self, answers: Answers) -> None:
         """No majority took it: aim higher. Whatever the refusals say, our value may be somewhere."""
@@ -211,6 +222,8 @@ class Proposer:
         """
         if self.sent is None or isinstance(self.change, Merge) or self.is_own(base):
             return False
+        if isinstance(self.change, Edit) and _write_of(self.as_of_now(base)) != _write_of(self._over):
+            return True
         return _ballot(base) > self._sent_under or self._floor >= self._sent_under
 
     def is_deleted_for_good(self, base: Record | None) -> bool:
@@ -250,6 +263,8 @@ class Proposer:
 
     def _apply(self, base: Record | None, ballot: int) -> Record | None:
         """What the change makes of the base; under the origin that it had before, if it was sent before."""
+        if base is None and isinstance(self.change, Lock):  # nobody's write: see Settle.marked
+            base = Record(ballot, max(self._floor, OLDEST), False, None)
         record = None if self.is_deleted_for_good(base) else self.change.apply(base, ballot)
         if record is None or self.sent is None:
             return record
@@ -309,7 +324,7 @@ def straight_accept(key: bytes, change: Change | Compute, prepared: Prepared, ne
     Whoever sends it has spent the ballot, and goes on with carry_on() unless a majority grants it.
     """
     base = prepared.base
-    if not isinstance(change, Put | Compute) or (base.expires_at_ms and not is_plain_put(change)):
+    if not isinstance(change, _STRAIGHT) or (base.expires_at_ms and not is_plain_put(change)):
         return None  # whether it has expired is for run() to say
     record = change.apply(base, prepared.ballot)
     return None if record is None else Accept(key, record, next_ballot)
@@ -335,3 +350,7 @@ def accept_after_promises(key: bytes, put: Put, ballot: int, next_ballot: int) -
 
 def _ballot(record: Record | None) -> int:
     return record.ballot if record is not None else NONE
+
+
+def _write_of(record: Record | None) -> tuple[int, bytes | None] | None:
+    return None if record is None else (record.origin, record.value)

@@ -7,8 +7,11 @@ of locks and votes are small, and written over.
 
 from __future__ import annotations
 
-from kvstore.cluster.protocol.changes import Change, Compute, Merge, Put
-from kvstore.storage.record import Record
+from kvstore.cluster.protocol.changes import Compute, Merge, Put
+from kvstore.cluster.protocol.edits import Edit
+from kvstore.cluster.protocol.intents import Lock
+from kvstore.cluster.protocol.messages import Change
+from kvstore.storage.record import Record, is_intent
 
 REGISTER = b"\0"
 """What the key of a register begins with, and no application's."""
@@ -20,7 +23,7 @@ REGISTER_BYTES_MAX = 4_096
 
 def needs_room(key: bytes, record: Record, held: Record | None) -> bool:
     """Whether a replica that holds this of the key needs room to take the record."""
-    if record.value is None or (held is not None and held.origin == record.origin):
+    if record.value is None or is_intent(held) or (held is not None and held.origin == record.origin):
         return False
     before = len(held.value) if held is not None and held.value is not None else 0
     return not key.startswith(REGISTER) or len(record.value) > max(REGISTER_BYTES_MAX, before)
@@ -32,4 +35,4 @@ def change_needs_room(key: bytes, change: Change | Compute) -> bool:
         return False
     if isinstance(change, Merge):
         return change.record.value is not None
-    return isinstance(change, Put) and change.value is not None
+    return change.value is not None if isinstance(change, Put) else isinstance(change, Edit | Lock)

@@ -11,8 +11,7 @@ from collections.abc import Callable
 
 import msgspec
 
-from kvstore.cluster.protocol.changes import Change
-from kvstore.cluster.protocol.messages import Answer, Request
+from kvstore.cluster.protocol.messages import Answer, Change, Request
 
 Answers = list[tuple[int, Answer]]
 """(slot of the replica, what came from it), in the order of arrival."""

@@ -22,6 +22,7 @@ from msgspec.structs import replace
 
 from kvstore.cluster.protocol.edits import Edit, Edited, Failed, Ran, Unsuitable, run
 from kvstore.cluster.protocol.intents import (
+    BUSY,
     Applied,
     Attempt,
     Decide,
@@ -40,7 +41,6 @@ from kvstore.storage.ballot import NONE
 
 TOLD_BYTES_MAX = 16 << 20
 """Of the values that one transaction reads: they are kept with its verdict."""
-BUSY = Overloaded(0.1)
 
 Propose = Callable[[Sequence[tuple[bytes, TransactionStep]]], Awaitable[Sequence[Outcome]]]
 """Proposes all at once. What is not Settled, or a Conflict, may take effect all the same."""

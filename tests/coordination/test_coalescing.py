@@ -12,8 +12,8 @@ from kvstore.cluster.ballot_clock import ballot_below
 from kvstore.cluster.coordination.writing.batch import Write, batch_of_one
 from kvstore.cluster.coordination.writing.coalescing import APART_S_MAX, LEFT_S_MIN, ROOM, coalesced, outcome_of_earlier
 from kvstore.cluster.levels import Level
-from kvstore.cluster.protocol.changes import Change, Compute, Put, Settle
-from kvstore.cluster.protocol.messages import AcceptMany, Read, Request
+from kvstore.cluster.protocol.changes import Compute, Put, Settle
+from kvstore.cluster.protocol.messages import AcceptMany, Change, Read, Request
 from kvstore.cluster.requests import (
     Condition,
     ConditionKind,

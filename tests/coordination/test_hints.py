@@ -14,8 +14,7 @@ from kvstore.cluster.coordination.drive import OnOutcome
 from kvstore.cluster.coordination.writing.weak_writing import HINT_AFTER_S
 from kvstore.cluster.levels import Level
 from kvstore.cluster.membership.fitness import Bar
-from kvstore.cluster.protocol.changes import Change
-from kvstore.cluster.protocol.messages import Accept, Answer, Prepare, Promised, Request, Respond, Unfit
+from kvstore.cluster.protocol.messages import Accept, Answer, Change, Prepare, Promised, Request, Respond, Unfit
 from kvstore.cluster.protocol.repair_messages import CompareRoots, Inventory, RepairPartition
 from kvstore.cluster.repair import hints as hints_module
 from kvstore.cluster.repair.hints import ANSWER_S, IN_FLIGHT, INTERVAL_S, RATE_PER_S, size_of

@@ -6,8 +6,7 @@ import asyncio
 
 from kvstore.cluster.coordination.drive import Context, OnOutcome
 from kvstore.cluster.coordination.writing.merge_back import AT_ONCE, ATTEMPT_S, INTERVAL_S
-from kvstore.cluster.protocol.changes import Change
-from kvstore.cluster.protocol.messages import Accept, Outcome, Prepare, Read
+from kvstore.cluster.protocol.messages import Accept, Change, Outcome, Prepare, Read
 from kvstore.cluster.repair.hints import size_of
 from kvstore.cluster.requests import Found, TimedOut, Written
 from kvstore.storage.record import Record

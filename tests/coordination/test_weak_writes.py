@@ -10,8 +10,8 @@ import pytest
 from kvstore.cluster.ballot_clock import BALLOT_MS_SHIFT
 from kvstore.cluster.coordination.drive import BACKOFF_S_MAX, PATIENCE_S, Context, OnOutcome
 from kvstore.cluster.levels import Level
-from kvstore.cluster.protocol.changes import RENEW, Change
-from kvstore.cluster.protocol.messages import Accept, Forward, Outcome, Prepare
+from kvstore.cluster.protocol.changes import RENEW
+from kvstore.cluster.protocol.messages import Accept, Change, Forward, Outcome, Prepare
 from kvstore.cluster.requests import Overloaded, Unavailable, Unknown, Written
 from tests.coordination.three_nodes import Fate, form_cluster
 

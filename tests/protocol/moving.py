@@ -24,8 +24,8 @@ from typing import Any
 from kvstore.cluster.levels import majority
 from kvstore.cluster.membership.topology import Move, Phase, Topology
 from kvstore.cluster.protocol.acceptor import Acceptor
-from kvstore.cluster.protocol.changes import RENEW, Change, Put, is_plain_put
-from kvstore.cluster.protocol.messages import Accept, Held, Prepare, Read, Refused, WrongEpoch
+from kvstore.cluster.protocol.changes import RENEW, Put, is_plain_put
+from kvstore.cluster.protocol.messages import Accept, Change, Held, Prepare, Read, Refused, WrongEpoch
 from kvstore.cluster.protocol.prepared import PreparedBallots
 from kvstore.cluster.protocol.proposer import Chosen, Proposer, Refuted, accept_after_promises
 from kvstore.cluster.protocol.quorum import Quorum, Verdict, Votes, quorum_of

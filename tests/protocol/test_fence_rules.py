@@ -8,8 +8,8 @@ from itertools import count
 import pytest
 
 from kvstore.cluster.protocol.acceptor import Acceptor
-from kvstore.cluster.protocol.changes import RENEW, SETTLE, Change, Merge, Put, Settle
-from kvstore.cluster.protocol.messages import Accept, Accepted, Held, Prepare, Promised, Read, Refused
+from kvstore.cluster.protocol.changes import RENEW, SETTLE, Merge, Put, Settle
+from kvstore.cluster.protocol.messages import Accept, Accepted, Change, Held, Prepare, Promised, Read, Refused
 from kvstore.cluster.protocol.prepared import PreparedBallots
 from kvstore.cluster.protocol.proposer import Chosen, Proposer, Refuted
 from kvstore.cluster.protocol.steps import Ask

@@ -7,8 +7,8 @@ from dataclasses import replace
 import pytest
 
 from kvstore.cluster.protocol.acceptor import Acceptor
-from kvstore.cluster.protocol.changes import Change, Compute, Put, is_plain_put
-from kvstore.cluster.protocol.messages import Accept, Accepted, Answer, Lost, Prepare
+from kvstore.cluster.protocol.changes import Compute, Put, is_plain_put
+from kvstore.cluster.protocol.messages import Accept, Accepted, Answer, Change, Lost, Prepare
 from kvstore.cluster.protocol.proposer import (
     Chosen,
     Proposer,

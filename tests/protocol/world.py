@@ -19,11 +19,12 @@ from random import Random
 from typing import Any
 
 from kvstore.cluster.protocol.acceptor import Acceptor, Decision
-from kvstore.cluster.protocol.changes import RENEW, Change, Merge, Put, Settle
+from kvstore.cluster.protocol.changes import RENEW, Merge, Put, Settle
 from kvstore.cluster.protocol.messages import (
     Accept,
     Accepted,
     Answer,
+    Change,
     Held,
     Outcome,
     Prepare,

@@ -38,6 +38,7 @@ from kvstore.cluster.requests import (
 )
 from kvstore.storage.ballot import NONE
 from kvstore.storage.engine import ScanEntry
+from kvstore.storage.record import is_intent
 
 BEHIND_INTERNAL = b"\0\xff"
 """Keys are UTF-8: no key that begins with NUL comes behind this one, and every other does."""
@@ -165,7 +166,7 @@ class Listing:
                     doubtful.append(key)
                     continue
             entry = next((held[slot].get(key) for slot in ballots if ballots[slot] == ballot), None)
-            if request.level is not Level.STRONG:
+            if request.level is not Level.STRONG and not (entry and is_intent(entry.record)):
                 chosen[key] = None if entry is not None and is_expired(self._context, entry.record) else entry
             elif entry is not None and is_doubtful(self._context, entry.record):
                 doubtful.append(key)
@@ -182,7 +183,7 @@ class Listing:
 
     def _read_one(self, key: bytes, request: ListRequest, deadline_s: float) -> Awaitable[ReadOutcome]:
         budget_s = max(deadline_s - self._context.clock.monotonic_s(), 0.001)
-        return self._read(ReadRequest(key, Level.STRONG, request.needed, budget_s))
+        return self._read(ReadRequest(key, request.level, request.needed, budget_s))
 
 
 def _start_of(request: ListRequest) -> bytes | None:

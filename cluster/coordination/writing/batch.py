@@ -11,7 +11,8 @@ from typing import Any
 
 import msgspec
 
-from kvstore.cluster.protocol.changes import Change, Compute
+from kvstore.cluster.protocol.changes import Compute
+from kvstore.cluster.protocol.messages import Change
 from kvstore.cluster.tasks import safely
 
 OnOutcomes = Callable[[Sequence[tuple[int, Any]]], None]

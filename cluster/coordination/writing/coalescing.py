@@ -30,7 +30,7 @@ from kvstore.cluster.protocol.changes import Put, is_plain_put
 from kvstore.cluster.protocol.messages import Outcome
 from kvstore.cluster.requests import Unknown, Written
 from kvstore.storage.ballot import NONE
-from kvstore.storage.record import Record
+from kvstore.storage.record import Record, is_intent
 
 ROOM = 63
 """Ballots below one that is promised while others wait: so many writes can go before it. A millisecond has 4,096."""
@@ -78,7 +78,7 @@ def take_refused(waiting: deque[Write], count: int, settled: Record | None) -> l
     What expires may have done so for one of them and not for another: each finds that out by itself.
     """
     refused: list[Write] = []
-    if settled is not None and settled.expires_at_ms:
+    if settled is not None and (settled.expires_at_ms or is_intent(settled)):
         return refused
     ballot = settled.ballot if settled is not None else NONE
     while waiting and len(refused) < count:

@@ -22,8 +22,10 @@ from msgspec.structs import replace
 
 from kvstore.cluster.coordination.drive import Context, Watched
 from kvstore.cluster.coordination.writing.batch import Batch, Write, batch_of_one, tell
-from kvstore.cluster.protocol.changes import Change, Compute, Put
-from kvstore.cluster.protocol.messages import Outcome
+from kvstore.cluster.protocol.changes import Compute, Put
+from kvstore.cluster.protocol.edits import Edit
+from kvstore.cluster.protocol.intents import Lock
+from kvstore.cluster.protocol.messages import Change, Outcome
 from kvstore.cluster.requests import ConditionKind, Conflict, Overloaded, Written
 from kvstore.storage.ballot import NONE
 
@@ -32,6 +34,7 @@ MOMENT_S = 0.1
 HELD_S_MAX = 0.75
 """Nobody waits longer to hear of his refusal. Who comes again is where he was in the line."""
 RETRY_AFTER_S = 0.1
+Contestant = Put | Edit
 
 
 class _Waiting(NamedTuple):
@@ -45,9 +48,9 @@ class _Waiting(NamedTuple):
     refusal: Conflict | None = None
 
     @property
-    def put(self) -> Put:
+    def put(self) -> Contestant:
         """What he would write."""
-        return cast(Put, self.write[0].changes[self.write[1]][1])
+        return cast(Contestant, contestant_in(self.write[0].changes[self.write[1]][1]))
 
 
 class Contests:
@@ -59,7 +62,7 @@ class Contests:
         """By key."""
         self._turn = self._number = 0
 
-    def begin(self, write: Write, put: Put) -> None:
+    def begin(self, write: Write, put: Contestant) -> None:
         """Its outcome follows, by its deadline."""
         batch, place = write
         key = batch.changes[place][0]
@@ -69,7 +72,7 @@ class Contests:
             contest.enter(self._waiting(write, put.turn, told_by_s))
             return
         ended = partial(self.ended, key, put, write, told_by_s)
-        self.propose(batch_of_one(key, put, batch.needed, batch.deadline_s, ended))
+        self.propose(batch_of_one(*batch.changes[place], batch.needed, batch.deadline_s, ended))
 
     def _waiting(self, write: Write, turn: int, told_by_s: float, refusal: Conflict | None = None) -> _Waiting:
         """One who waits from now on; a turn of 0 is that of somebody new."""
@@ -85,7 +88,7 @@ class Contests:
         self._turn = max(self._turn + 1, self.context.clock.wall_ms() << 10)
         return self._turn
 
-    def ended(self, key: bytes, put: Put, write: Write, told_by_s: float, outcome: Outcome) -> None:
+    def ended(self, key: bytes, put: Contestant, write: Write, told_by_s: float, outcome: Outcome) -> None:
         """Of one who was alone, or whom the others have left behind."""
         if not is_beaten(outcome):
             tell(write, outcome)
@@ -185,7 +188,7 @@ class Contest(Watched):
             self._go_on()
             return
         if type(outcome) is Written:
-            is_there = one.put.value is not None
+            is_there = cast(Put, one.put).value is not None
             self._seen = proposed, Conflict(outcome.version if is_there else None, outcome.acks, outcome.replicas)
         self._go_on()
         tell(one.write, outcome)
@@ -196,6 +199,10 @@ def is_beaten(outcome: Outcome) -> TypeGuard[Conflict]:
     return type(outcome) is Conflict and outcome.fence is None and not outcome.is_full
 
 
-def is_contestant(change: Change | Compute) -> TypeGuard[Put]:
-    """Whether it is on the condition that a version is there."""
-    return type(change) is Put and change.condition.kind == ConditionKind.IF_VERSION and change.condition.version > NONE
+def contestant_in(change: Change | Compute) -> Contestant | None:
+    """The write that it is, if that is on the condition that a version is there. Who holds other keys can't wait."""
+    if type(change) is Lock and change.waits and not change.holds_others and len(change.edits) == 1:
+        change = change.edits[0]
+    elif type(change) is not Put:
+        return None
+    return change if change.condition.kind == ConditionKind.IF_VERSION and change.condition.version > NONE else None

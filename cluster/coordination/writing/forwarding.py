@@ -23,9 +23,11 @@ from kvstore.cluster.coordination.writing.primary import Primary
 from kvstore.cluster.membership.fitness import Fitness
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.pressure.admission import Admission
-from kvstore.cluster.protocol.changes import Change, Merge, Put
+from kvstore.cluster.protocol.changes import Merge, Put
+from kvstore.cluster.protocol.edits import Edit, Edited
 from kvstore.cluster.protocol.messages import (
     Answer,
+    Change,
     Forward,
     Forwarded,
     ForwardedMany,
@@ -99,7 +101,7 @@ class Forwarding(Watched):
     def _lost(self) -> None:
         """They may be done there, now or later."""
         change = self._batch.changes[next(iter(self._waiting.values()))][1]
-        if isinstance(change, Put):
+        if isinstance(change, Put | Edit):
             self._nobody_knows(self._end())
         elif isinstance(change, Merge):
             self._go_on(replace(self._batch, on_outcomes=partial(_tell_in_doubt, self._batch)))
@@ -171,7 +173,7 @@ class Forwards:
             count -= len(outcomes)
             took_s = self._now_s() - began_s
             for _, outcome in outcomes:
-                self.admission.end(took_s, type(outcome) is Written, type(outcome) is Unknown)
+                self.admission.end(took_s, type(outcome) in (Written, Edited), type(outcome) is Unknown)
             respond(token, Forwarded(outcomes[0][1]) if is_alone else ForwardedMany(list(outcomes), is_last=not count))
 
         self._primary.submit(Batch(changes, forward.needed, began_s + left_s, ended), range(count))

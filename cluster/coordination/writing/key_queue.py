@@ -60,6 +60,11 @@ class KeyQueue(Watched):
         self.waiting.append(write)
         self.deadline_s = min(self.deadline_s, write[0].deadline_s)
 
+    def put_first(self, writes: list[Write]) -> None:
+        """These have waited elsewhere, since before the present turn."""
+        self.waiting.extendleft(reversed(writes))
+        self.deadline_s = min(self.deadline_s, *(batch.deadline_s for batch, _ in writes))
+
     def turn_begins(self, now_s: float) -> None:
         """The next one's, right after that of the one before."""
         if self._began_s > float("-inf"):

@@ -14,8 +14,8 @@ from functools import partial
 
 from kvstore.cluster.coordination.drive import Context
 from kvstore.cluster.membership.topology import Topology
-from kvstore.cluster.protocol.changes import RENEW, Change, Merge
-from kvstore.cluster.protocol.messages import Outcome, Settled
+from kvstore.cluster.protocol.changes import RENEW, Merge
+from kvstore.cluster.protocol.messages import Change, Outcome, Settled
 from kvstore.cluster.repair.hints import size_of
 from kvstore.cluster.repair.origins import OldestOrigins
 from kvstore.cluster.requests import Written

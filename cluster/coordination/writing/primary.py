@@ -29,12 +29,15 @@ from kvstore.cluster.coordination.drive import Context, Drive
 from kvstore.cluster.coordination.writing.batch import Batch, Write, tell
 from kvstore.cluster.coordination.writing.coalescing import ROOM, coalesced, take_refused
 from kvstore.cluster.coordination.writing.company import Company
-from kvstore.cluster.coordination.writing.contests import Contests, is_contestant
+from kvstore.cluster.coordination.writing.contests import Contests, contestant_in
 from kvstore.cluster.coordination.writing.key_queue import KeyQueue
+from kvstore.cluster.coordination.writing.lines import Lines
 from kvstore.cluster.coordination.writing.rounds import Round, Turn, messages_of, votes_of
 from kvstore.cluster.membership.topology import Topology
-from kvstore.cluster.protocol.changes import Change, Compute, Computed, Put, Settle, is_plain_put
-from kvstore.cluster.protocol.messages import Accept, AcceptMany, Outcome, Prepare, PrepareMany, Settled
+from kvstore.cluster.protocol.changes import Compute, Computed, Merge, Put, Settle, is_plain_put
+from kvstore.cluster.protocol.edits import Edit
+from kvstore.cluster.protocol.intents import Lock, Unlock
+from kvstore.cluster.protocol.messages import Accept, AcceptMany, Change, Outcome, Prepare, PrepareMany, Settled
 from kvstore.cluster.protocol.prepared import Prepared, PreparedBallots
 from kvstore.cluster.protocol.proposer import (
     Chosen,
@@ -45,10 +48,11 @@ from kvstore.cluster.protocol.proposer import (
     straight_accept,
 )
 from kvstore.cluster.protocol.spread import Spread
-from kvstore.cluster.requests import Overloaded, Unavailable, Unknown, Written
+from kvstore.cluster.requests import Conflict, Overloaded, Unavailable, Unknown, Written
 from kvstore.cluster.tasks import safely
+from kvstore.storage.ballot import NONE
 from kvstore.storage.keyspace import partition_of
-from kvstore.storage.record import Record
+from kvstore.storage.record import Record, is_intent
 
 PREPARES_MAX = 512
 """Keys of one prepare round: each is loaded from disk if need be before the reply to all of them."""
@@ -74,6 +78,7 @@ class Primary:
         """Of the keys at which somebody has the turn; None where nobody has waited for his."""
         self._turn = Turn(context, topology, self._propose)
         self._contests = Contests(context, partial(self.submit, is_called=True))
+        self.lines = Lines(context, self._put_first)
         self.refused = 0
         """Changes that found the queue of their key too long."""
         self.may_begin: Callable[[Write], bool] | None = None
@@ -86,7 +91,7 @@ class Primary:
         Each has its outcome exactly once, by the deadline. is_called: it is this one's turn among those that compare
         and set the key; see contests.py.
         """
-        if len(places) == 1 and not is_called and is_contestant(change := batch.changes[places[0]][1]):
+        if len(places) == 1 and not is_called and (change := contestant_in(batch.changes[places[0]][1])) is not None:
             self._contests.begin((batch, places[0]), change)
             return
         queues = self.queues
@@ -109,6 +114,15 @@ class Primary:
             queue.join(write)
             if len(queue.waiting) == 1:
                 self.context.sweeper.add(queue)
+
+    def _put_first(self, key: bytes, writes: list[Write]) -> None:
+        """These have waited for a transaction."""
+        is_free = key not in self.queues
+        queue = self.queues[key] = self.queues.get(key) or KeyQueue()
+        queue.put_first(writes)
+        self.context.sweeper.add(queue)
+        if is_free:
+            self.release(key)
 
     def release(self, key: bytes) -> None:
         """The change of this key is decided: the one that waits longest begins."""
@@ -135,7 +149,7 @@ class Primary:
         there = votes_of(writes, topology)(alive)
         if there < topology.n:
             self.company.came()
-        for write in writes if self.may_begin is None else list(filter(self.may_begin, writes)):
+        for write in self._beginning(writes):
             batch, place = write
             key, change = batch.changes[place]
             if there < batch.needed:
@@ -167,6 +181,17 @@ class Primary:
             some = slice(first, first + PREPARES_MAX)
             request = PrepareMany(prepares[some])
             safely(PrepareRound(self, alive, topology, topology.majority, request, prepared_for[some]).begin)
+
+    def _beginning(self, writes: list[Write]) -> list[Write]:
+        """Those that wait neither for another primary nor for a transaction."""
+        if self.may_begin is not None:
+            writes = list(filter(self.may_begin, writes))
+        return [write for write in writes if not self._stands_in_line(write)] if self.lines.of else writes
+
+    def _stands_in_line(self, write: Write) -> bool:
+        if is_taken := self.lines.take(write):
+            self.release(write[0].changes[write[1]][0])
+        return is_taken
 
     def _is_alone(self, key: bytes, topology: Topology) -> bool:
         return self.company.is_alone(partition_of(key, topology.partitions), self.prepared.own_state(key))
@@ -235,20 +260,17 @@ class Primary:
             self.end(write, Unknown(batch.needed, len(names), names, end.origin))
             return
         self._refuse_behind(key, end.record, names)
+        self.lines.settled(key, change, end.record, is_new=isinstance(end, Chosen))
+        if isinstance(end, Refuted) and self._stands_in_line(write):
+            return
         # A refusal waits for no more replicas than it takes; what a reader's fence marked is no refusal.
         is_done = isinstance(end, Chosen) or (isinstance(change, Settle) and change.is_remembered(end.record))
-        if is_done and topology.votes_of(key)(end.slots) < batch.needed:
-            assert end.record is not None, "what is chosen, or remembered, is there"
+        is_short = topology.votes_of(key)(end.slots) < batch.needed
+        if is_short and end.record is not None and (is_done or isinstance(change, Unlock)):
             self.release(key)
-            self._spread(write, topology, end.record)
-        elif isinstance(change, Compute):
-            self.end(write, Computed(end.record, isinstance(end, Chosen)))
-        elif isinstance(end, Chosen):
-            self.end(write, Written(end.record.origin, len(names), names))
-        elif isinstance(change, Put):
-            self.end(write, change.conflict(end.record, names))
+            self._spread(write, topology, end.record, end)
         else:
-            self.end(write, Settled(end.record, names))
+            self.end(write, _outcome_of(change, end, names))
 
     def _undecided(self, write: Write, proposer: Proposer) -> None:
         """The deadline came first."""
@@ -275,16 +297,14 @@ class Primary:
             batch, place = write
             tell(write, cast(Put, batch.changes[place][1]).conflict(settled, names))
 
-    def _spread(self, write: Write, topology: Topology, record: Record) -> None:
+    def _spread(self, write: Write, topology: Topology, record: Record, end: Chosen | Refuted) -> None:
         """The change is applied; more replicas than a majority are to have it before the answer."""
         batch, place = write
         key, change = batch.changes[place]
         spread = Spread(key, record, needed=batch.needed, majority=topology.majority, votes=topology.votes_of(key))
 
         def reached(slots: tuple[int, ...]) -> None:
-            names = topology.names(slots)
-            is_read = isinstance(change, Settle)
-            tell(write, Settled(record, names) if is_read else Written(record.origin, len(names), names))
+            tell(write, _outcome_of(change, end, topology.names(slots)))
 
         def fell_short() -> None:
             names = topology.names(spread.slots)
@@ -292,6 +312,24 @@ class Primary:
 
         asked = topology.replicas_of(key)
         Drive(self.context, key, spread.run(), asked, batch.deadline_s, reached, fell_short, topology).start()
+
+
+def _outcome_of(change: Change | Compute, end: Chosen | Refuted, names: tuple[str, ...]) -> Outcome | Computed:
+    match change, end:
+        case Compute(), _:
+            return Computed(end.record, isinstance(end, Chosen))
+        case Put() | Merge(), Chosen(record):
+            return Written(record.origin, len(names), names)
+        case Put() as put, _:
+            return put.conflict(end.record, names)
+        case Edit() as edit, Chosen(record, _, over):
+            return edit.outcome(over, record.origin, names)
+        case Edit() as edit, _:
+            return edit.outcome(end.record, NONE, names)
+        case Lock(edits=[edit]), _ if not is_intent(end.record):
+            if isinstance(refusal := edit.outcome(end.record, NONE, names), Conflict):
+                return refusal  # which is given its turn: see contests.py
+    return Settled(end.record, names)
 
 
 class AcceptRound(Round[Primary]):

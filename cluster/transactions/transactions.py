@@ -1,0 +1,239 @@
+"""One node's part in transactions: it carries out those that it is asked for, and ends what others have left."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from functools import partial
+from hashlib import blake2b
+from itertools import count
+
+from msgspec.structs import replace
+
+from kvstore.cluster.coordination.coordinator import Coordinator
+from kvstore.cluster.coordination.writing.lines import Line, Lines
+from kvstore.cluster.link.transport import ask
+from kvstore.cluster.protocol.changes import SETTLE
+from kvstore.cluster.protocol.edits import Edit, Edited, Failed, Unsuitable
+from kvstore.cluster.protocol.intents import (
+    BUSY,
+    Applied,
+    Attempt,
+    Close,
+    Decide,
+    Lock,
+    TransactionStep,
+    Unlock,
+    decision_of,
+)
+from kvstore.cluster.protocol.messages import (
+    EDITING_PROTOCOL,
+    AskRunning,
+    Change,
+    Outcome,
+    Respond,
+    Running,
+    Scan,
+    Scanned,
+    Settled,
+)
+from kvstore.cluster.protocol.room import REGISTER
+from kvstore.cluster.repair.parts import Parts
+from kvstore.cluster.requests import Conflict, Overloaded, Unavailable, Unknown
+from kvstore.cluster.tasks import settle, until
+from kvstore.cluster.transactions import transaction
+from kvstore.cluster.transactions.outcomes import Ended, NotYetSupported, TransactionOutcome, TransactionRequest
+from kvstore.storage.keyspace import partition_of
+from kvstore.storage.record import is_intent
+
+DECISIONS = REGISTER + b"decision/"
+LOCKING_SHARE = 0.8
+"""Of a request's time. Who got its last key at the last moment could only say that nobody knows."""
+ASK_S, HELD_S_MAX = 0.5, 5.0
+"""An attempt is aborted whose coordinator is silent for the first time, or which keeps others waiting for the second."""
+RESOLVE_S, PAUSE_S, MEET_S = 2.0, 0.02, 0.5
+CLOSE_AFTER_S = 0.1
+"""Decisions are gathered for so long, and closed in one round."""
+SWEEP_EVERY_S, SWEEP_ROWS = 600.0, 500
+
+
+class Transactions:
+    """One node's."""
+
+    def __init__(self, parts: Parts, coordinator: Coordinator, lines: Lines) -> None:
+        self._parts, self._context, self._coordinator = parts, parts.context, coordinator
+        self._now_s = parts.context.clock.monotonic_s
+        self._running: set[int] = set()
+        self._to_close: list[tuple[bytes, TransactionStep]] = []
+        self.resolved = 0
+        """Intents that this node has ended in their coordinators' place."""
+        lines.look_after = self._look_after
+
+    # -- what applications ask ---------------------------------------------------------------------------------
+
+    async def carry_out(self, request: TransactionRequest) -> TransactionOutcome:
+        """Within its time."""
+        deadline_s = self._now_s() + request.timeout_s
+        if (refusal := await self._why_not(request, deadline_s)) is not None:
+            return refusal
+        now_ms = self._context.ballots.now_ms()
+        request = replace(request, edits=[(key, replace(edit, now_ms=now_ms)) for key, edit in request.edits])
+        if request.once is None and len(request.edits) == 1 and request.edits[0][1].writes:
+            return await self._edit(*request.edits[0], request.needed, deadline_s)
+        return await self._attempts(request, deadline_s)
+
+    async def _why_not(self, request: TransactionRequest, deadline_s: float) -> TransactionOutcome | None:
+        if self.older_members():  # or it has not said yet what it speaks
+            await until(lambda: self._context.roster.protocols.keys() >= set(self.older_members()), MEET_S)
+            if older := self.older_members():
+                return NotYetSupported(self._parts.topology().names(older))
+        if (here := self._coordinator.why_not_here(request.needed, needs_room=True)) is not None:
+            return here
+        for place, (key, edit) in enumerate(request.edits):
+            refusal = edit.fence and await self._coordinator.why_not_under(edit.fence, key, deadline_s - self._now_s())
+            if isinstance(refusal, Conflict):
+                if request.once is None:  # else the key refuses it, too, unless an earlier attempt got through
+                    return Ended(Failed(place, refusal), refusal.replicas)
+            elif refusal is not None:
+                return refusal
+        return None
+
+    def older_members(self) -> list[int]:
+        """Those that would show an intent as a value, as far as this node has heard."""
+        said, is_alive = self._context.roster.protocols, self._context.transport.is_alive
+        members = self._parts.topology().by_slot
+        return [slot for slot in members if (said[slot] < EDITING_PROTOCOL if slot in said else is_alive(slot))]
+
+    async def _edit(self, key: bytes, edit: Edit, needed: int, deadline_s: float) -> TransactionOutcome:
+        outcome = await self._submit(key, edit, needed, deadline_s)
+        if isinstance(outcome, Edited):
+            return Ended(Applied([outcome]), outcome.replicas)
+        if isinstance(outcome, Conflict | Unsuitable):
+            return Ended(Failed(0, outcome), outcome.replicas)
+        assert isinstance(outcome, Unavailable | Overloaded | Unknown), outcome
+        return outcome
+
+    async def _attempts(self, request: TransactionRequest, deadline_s: float) -> TransactionOutcome:
+        context, register, in_order = self._context, self._register_of(request), False
+        locked_by_s = deadline_s - (1 - LOCKING_SHARE) * request.timeout_s
+        propose = partial(self._propose, deadline_s=deadline_s, locked_by_s=locked_by_s, needed=request.needed)
+        while self._now_s() < locked_by_s:
+            if (unavailable := self._why_unavailable(request, register)) is not None:
+                return unavailable
+            attempt = Attempt(register, context.random.getrandbits(63), self._parts.slot, context.ballots.latest_ms())
+            one = transaction.Transaction(request, attempt, propose)
+            self._running.add(attempt.number)
+            try:
+                outcome = await one.run(in_order=in_order)
+            finally:
+                self._running.discard(attempt.number)
+            if one.may_close:
+                self._close(attempt)
+            if outcome != BUSY:
+                return outcome
+            if in_order:
+                await asyncio.sleep(PAUSE_S * context.random.random())
+            in_order = True
+        return BUSY
+
+    def _register_of(self, request: TransactionRequest) -> bytes:
+        """In the partition of its first key where it may be: then both have the same primary, and fail together."""
+        once, partitions = request.once, self._parts.topology().partitions
+        name = self._context.random.randbytes(16) if once is None else blake2b(once.name, digest_size=16).digest()
+        register = DECISIONS + name.hex().encode()
+        if once is not None and not once.is_unique:
+            return register
+        wanted = partition_of(min(key for key, _ in request.edits), partitions)
+        return next(near for tried in count() if partition_of(near := register + b"%x" % tried, partitions) == wanted)
+
+    def _why_unavailable(self, request: TransactionRequest, register: bytes) -> Unavailable | None:
+        """Asked before anything is locked: an intent that can't be decided would close its key to everybody."""
+        topology = self._parts.topology()
+        for key, needed in [(register, topology.majority), *((key, request.needed) for key, _ in request.edits)]:
+            alive = self._context.roster.writable(topology.replicas_of(key))
+            if (got := topology.votes_of(key)(alive)) < min(needed, topology.n):
+                return Unavailable(needed, got, topology.names(alive))
+        return None
+
+    async def _propose(
+        self, steps: Sequence[tuple[bytes, Change]], deadline_s: float, locked_by_s: float = 0, needed: int = 0
+    ) -> list[Outcome]:
+        """See Propose. A verdict is insisted on: until it is settled, nobody knows."""
+
+        def begin(key: bytes, step: Change) -> asyncio.Future[Outcome]:
+            by_s = locked_by_s if type(step) is Lock and step.edits else deadline_s
+            return self._submit(key, step, needed if type(step) is Unlock and step.committed else 0, by_s)
+
+        while True:
+            outcomes = [await one for one in [begin(*step) for step in steps]]
+            for outcome in outcomes:
+                if isinstance(outcome, Settled) and outcome.record is not None:
+                    self._context.ballots.absorb(outcome.record.ballot)
+            is_open = any(type(step) is Decide for _, step in steps) and not isinstance(outcomes[0], Settled)
+            if not is_open or self._now_s() + PAUSE_S >= deadline_s:
+                return outcomes
+            await asyncio.sleep(PAUSE_S)
+
+    def _submit(self, key: bytes, change: Change, needed: int, deadline_s: float) -> asyncio.Future[Outcome]:
+        ended: asyncio.Future[Outcome] = asyncio.get_running_loop().create_future()
+        needed = max(needed, self._parts.topology().majority)
+        self._context.submit(key, change, needed, deadline_s, partial(settle, ended))
+        return ended
+
+    def _close(self, attempt: Attempt) -> None:
+        async def close_all() -> None:
+            await asyncio.sleep(CLOSE_AFTER_S)
+            steps, self._to_close = self._to_close, []
+            await self._propose(steps, self._now_s() + RESOLVE_S)
+
+        if not self._to_close:
+            self._parts.tasks.spawn(close_all(), "close decisions")
+        self._to_close.append((attempt.register, Close(attempt.number)))
+
+    # -- what others have left ---------------------------------------------------------------------------------
+
+    def handle(self, request: AskRunning, respond: Respond, token: int) -> None:
+        """Answers the primary of a key that one of this node's attempts holds."""
+        respond(token, Running(request.number in self._running))
+
+    def _look_after(self, line: Line, attempt: Attempt) -> None:
+        async def look() -> None:
+            is_overdue = bool(line.waiting) and self._now_s() - line.since_s > HELD_S_MAX
+            if (not is_overdue and await self._is_running(attempt)) or line.holder != attempt:
+                line.looked_after(attempt, is_over=False)
+                return
+            propose = partial(self._propose, deadline_s=self._now_s() + RESOLVE_S)
+            is_resolved = await transaction.resolve(attempt, line.key, propose)
+            self.resolved += is_resolved
+            line.looked_after(attempt, is_over=is_resolved or not line.waiting)  # the next who comes finds it again
+
+        self._parts.tasks.spawn(look(), "look after an intent")
+
+    async def _is_running(self, attempt: Attempt) -> bool:
+        transport, slot = self._context.transport, attempt.slot
+        can_answer = self._context.roster.protocols.get(slot, 0) >= EDITING_PROTOCOL and transport.is_alive(slot)
+        return can_answer and await ask(transport, slot, AskRunning(attempt.number), ASK_S) == Running(True)
+
+    async def run(self) -> None:
+        """Finishes, for ever, what was committed by coordinators that died then, at keys that nobody asks for."""
+        while True:
+            await asyncio.sleep(SWEEP_EVERY_S)
+            after = None
+            while isinstance(
+                page := await self._parts.replica.scan(Scan(DECISIONS, after, SWEEP_ROWS, False)), Scanned
+            ):
+                for entry in page.entries:
+                    after = entry.key
+                    if not entry.tombstone and not entry.record.expires_at_ms:
+                        await self._finish(entry.key)
+                if page.complete:
+                    break
+
+    async def _finish(self, register: bytes) -> None:
+        propose = partial(self._propose, deadline_s=self._now_s() + HELD_S_MAX)
+        (found,) = await propose([(register, SETTLE)])
+        verdict = decision_of(found.record).verdict if isinstance(found, Settled) else None
+        if verdict is not None and not self.older_members():
+            ends = await propose([(key, SETTLE) for key in verdict.versions])  # which waits for the end of an intent
+            if all(isinstance(one, Settled) and not is_intent(one.record) for one in ends):
+                await propose([(register, Close(verdict.number))])
