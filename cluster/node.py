@@ -19,6 +19,7 @@ from kvstore.cluster.ballot_clock import BallotClock
 from kvstore.cluster.clock import Clock
 from kvstore.cluster.coordination.coordinator import Coordinator
 from kvstore.cluster.coordination.drive import BUDGET_SHARE, Context
+from kvstore.cluster.coordination.reading.at_least import read_at_least
 from kvstore.cluster.coordination.reading.listing import Listing
 from kvstore.cluster.coordination.writing.company import Company
 from kvstore.cluster.coordination.writing.forwarding import Forwards
@@ -210,6 +211,7 @@ class ClusterNode:
             self.context, self.replica, engine, commits, self.marks, self.trees, self.fitness, tasks, topology, slot
         )
         self.transactions = Transactions(parts, self.coordinator, self.primary.lines)
+        self._read_at_least = partial(read_at_least, parts, self.coordinator)
         self.register = TopologyRegister(parts, self.learn)
         self.recollection = Recollection(
             parts,
@@ -293,7 +295,7 @@ class ClusterNode:
         """Reads a key."""
         if request.fence is not None:
             return await self.coordinator.read_fenced(request, request.fence)
-        return await self.coordinator.read(request)
+        return await (self._read_at_least if request.at_least else self.coordinator.read)(request)
 
     async def versions(self, key: bytes, timeout_s: float) -> dict[int, Answer | None]:
         """What each replica of the key holds, by slot: a Held without the value, another answer, or None for one that
@@ -348,8 +350,6 @@ class ClusterNode:
             self._heartbeats.handle(request, respond, token)  # type: ignore[arg-type]
         elif kind is RaisePromise or kind is Inventory:
             self.recollection.witness.handle(request, respond, token)  # type: ignore[arg-type]
-        elif kind is AskRunning:
-            self.transactions.handle(request, respond, token)  # type: ignore[arg-type]
         elif kind in _FLOORS:
             self.floor_member.handle(request, respond, token)  # type: ignore[arg-type]
         elif kind in _COMPARING:
@@ -358,7 +358,7 @@ class ClusterNode:
             why_unfit = self.fitness.why_no_writes(needs_room=False) if self.fitness.bars else None
             self.locks.handle(request, age_ms, why_unfit, respond, token)  # type: ignore[arg-type]
         else:
-            self._handle_moving(request, age_ms, respond, token)  # type: ignore[arg-type]
+            self._handle_rare(request, age_ms, respond, token)  # type: ignore[arg-type]
 
     def _handle_one(self, request: ReplicaRequest, respond: Respond, token: int) -> None:
         """Rounds ask whom their topology names; a repair may come to who has dropped the partition since it began."""
@@ -368,8 +368,8 @@ class ClusterNode:
         else:
             self.replica.handle(request, respond, token)
 
-    def _handle_moving(
-        self, request: UnderEpoch | OnTopology | MovingRequest, age_ms: int, respond: Respond, token: int
+    def _handle_rare(
+        self, request: UnderEpoch | OnTopology | AskRunning | MovingRequest, age_ms: int, respond: Respond, token: int
     ) -> None:
         match request:
             case UnderEpoch(epoch, inner) if self._topology().serves(epoch):
@@ -378,6 +378,8 @@ class ClusterNode:
                 respond(token, WrongEpoch(self._topology().epoch, b""))
             case OnTopology():
                 self.register.handle(request, respond, token)
+            case AskRunning():
+                self.transactions.handle(request, respond, token)
             case Report():
                 self.mover.report(request, respond, token)
             case HandOver():

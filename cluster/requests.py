@@ -110,6 +110,8 @@ class ReadRequest(msgspec.Struct, frozen=True, gc=False):
     timeout_s: float
     fence: Fence | None = None
     """The key is to remember it before the answer. At the strong level only."""
+    at_least: int = 0
+    """No older version is shown."""
 
 
 class ListRequest(msgspec.Struct, frozen=True, gc=False):

@@ -5,6 +5,7 @@ All raise a BadRequest, or one of the errors below it.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import get_args
 
 from kvstore import limits
@@ -12,12 +13,15 @@ from kvstore.client.values import Count
 from kvstore.cluster.levels import Level, QuorumTooLarge, QuorumTooSmall, quorum_size
 from kvstore.cluster.locks import lock_state
 from kvstore.cluster.locks.vote import VALUE_BYTES_MAX, Proposal
+from kvstore.cluster.protocol.edits import DIGITS_MAX, Add, Edit
 from kvstore.cluster.protocol.messages import KEY_BYTES_MAX
 from kvstore.cluster.requests import ALWAYS, Condition, Fence
 from kvstore.durations import in_words
 from kvstore.errors import BadFence, BadRequest, NeedsStrong, TooLarge
 
 WORDS_FOR_COUNTS = get_args(get_args(Count)[1])
+
+_BEYOND_COUNTERS = 10**DIGITS_MAX
 
 
 def bad(name: str, why: str, code: str = "bad-parameter") -> BadRequest:
@@ -136,12 +140,32 @@ def proposal(candidate: str, value: bytes) -> Proposal:
 
 
 def operations(count: int) -> None:
-    """Of a batch."""
+    """Of a batch or a transaction."""
     if count > (most := limits.OPERATIONS_MAX):
-        raise TooLarge(f"A batch has {most:,} operations at most, not {count:,}; nothing was done.", limit=most)
+        raise TooLarge(f"A request has {most:,} operations at most, not {count:,}; nothing was done.", limit=most)
 
 
 # -- levels, and what needs the strong one -----------------------------------------------------------------------------
+
+
+def addition(by: int, least: int | None, most: int | None) -> Add:
+    """What an increment adds, and its limits."""
+    for name, number in (("by", by), ("min", least), ("max", most)):
+        if number is not None and abs(number) >= _BEYOND_COUNTERS:
+            raise bad(name, f"it has more than {DIGITS_MAX:,} digits")
+    if least is not None and most is not None and least > most:
+        raise bad("min", "it is above max")
+    return Add(str(by), None if least is None else str(least), None if most is None else str(most))
+
+
+def transaction(edits: Sequence[tuple[bytes, Edit]]) -> None:
+    """The comparisons and operations of one."""
+    operations(len(edits))
+    if not edits:
+        raise bad("operations", "a transaction compares, reads or changes one key at least")
+    if (count := len({key for key, edit in edits if edit.writes})) > limits.TRANSACTION_KEYS_MAX:
+        detail = f"A transaction changes {limits.TRANSACTION_KEYS_MAX} keys at most, not {count}; nothing was done."
+        raise TooLarge(detail, limit=limits.TRANSACTION_KEYS_MAX)
 
 
 def level(said: str) -> Level:
@@ -169,7 +193,7 @@ def replicas(name: str, said: int | str | None, wanted: Level, n: int) -> int:
 def condition(said: Condition, wanted: Level) -> Condition:
     """The condition of a write."""
     if said is not ALWAYS:
-        _require_strong("condition", wanted, "written")
+        require_strong("condition", wanted, "written")
     return said
 
 
@@ -181,14 +205,15 @@ def fence(lock: bytes, number: object, wanted: Level, done: str) -> Fence:
     elif isinstance(number, bool) or not isinstance(number, int) or not 1 <= number <= limits.FENCE_MAX:
         why = f"it is a number from 1 to {limits.FENCE_MAX}, not {number!a:.40}"
     else:
-        _require_strong("fence", wanted, done)
+        require_strong("fence", wanted, done)
         return Fence(lock.decode(), number)
     raise BadFence(f"The fence can't be used: {why}. Nothing was {done}.")
 
 
-def _require_strong(what: str, wanted: Level, done: str) -> None:
+def require_strong(what: str, wanted: Level, done: str) -> None:
+    """Of what no other level can do."""
     if wanted is not Level.STRONG:
         raise NeedsStrong(
             f"A {what} holds only where a majority is asked, and this request is {wanted}. Nothing was {done}; send it "
-            f"at the strong level, or without the {what}."
+            f"at the strong level{f', or without the {what}' if what in ('condition', 'fence') else ''}."
         )

@@ -17,6 +17,10 @@ KvstoreError
 │   ├── ConditionFailed         the key is not as the write wanted it, or the read under a fence
 │   │   ├── VersionMismatch     it has another version, or none
 │   │   ├── Exists              it has a value already
+│   │   ├── ValueMismatch       it has another value than a transaction compares it with
+│   │   ├── NotFound            it has none to be touched
+│   │   ├── NotANumber          it has one that can't be added to
+│   │   ├── OutOfRange          the sum would be beyond its limits
 │   │   └── Fenced              it has seen a higher fence of that lock: another holds the lock by now
 │   ├── LockHeld                others hold the lock, and the wait is over
 │   └── LockLost                the lock is no longer this holder's
@@ -171,6 +175,35 @@ class Exists(ConditionFailed):
     code = "exists"
 
 
+class ValueMismatch(ConditionFailed):
+    """The key has another value than a transaction compares it with, or none."""
+
+    code = "value-mismatch"
+
+
+class NotFound(ConditionFailed):
+    """The key that was to be touched has no value."""
+
+    code = "no-value"
+
+
+class NotANumber(ConditionFailed):
+    """The value that was to be added to is no whole number."""
+
+    code = "not-a-number"
+
+
+class OutOfRange(ConditionFailed):
+    """The sum would be below `min` or above `max`."""
+
+    code = "out-of-range"
+
+    @property
+    def value(self) -> int | None:
+        """What the counter stays at."""
+        return self._known("value", int)
+
+
 class Fenced(ConditionFailed):
     """The key has seen a higher fence of that lock: who wrote held it once, and another has it by now."""
 
@@ -241,7 +274,8 @@ KIND_OF_CODE: dict[str, type[KvstoreError]] = {
     **dict.fromkeys(("unauthenticated", "too-many-attempts"), NotAllowed),
     "token-exists": Exists,
     "change-refused": ConditionFailed,
-    "slow-body": Unavailable,
+    "idempotency-key-reused": BadRequest,
+    **dict.fromkeys(("slow-body", "not-yet-supported"), Unavailable),
 }
 """Which error a code of the HTTP API is."""
 

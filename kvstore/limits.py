@@ -17,6 +17,8 @@ LIST_LIMIT_MAX = 1_000
 OPERATIONS_MAX = 1_000
 BATCH_BYTES_MAX = 16 << 20
 """With OPERATIONS_MAX: what one batch may take of memory and time; of what it reads as much again."""
+TRANSACTION_KEYS_MAX = 100
+"""That one changes. All are held until its end; it may compare and read more, up to OPERATIONS_MAX."""
 TOKEN_CHARACTERS_MAX = 256
 """Ours have 32; a longer one is none of ours, and not worth more of a look."""
 FENCE_MAX = (1 << 63) - 1

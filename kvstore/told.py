@@ -6,7 +6,9 @@ import math
 from datetime import UTC, datetime
 
 from kvstore import errors
+from kvstore.cluster.protocol.edits import Append, Edit, Unsuitable
 from kvstore.cluster.requests import ALWAYS, FENCES_MAX, BadFence, Condition, ConditionKind, Conflict
+from kvstore.limits import BATCH_BYTES_MAX
 from kvstore.storage.ballot import version_text
 from kvstore.storage.record import Record
 
@@ -55,6 +57,28 @@ def refusal_of(outcome: Conflict | BadFence, done: str, condition: Condition = A
     found = "has no value" if version is None else f"has version {version} now"
     detail = f"The key {found}; nothing was {done}. Read it, decide anew, and name that version."
     return errors.VersionMismatch(detail, version=version)
+
+
+def refusal_of_edit(edit: Edit, why: Conflict | Unsuitable) -> errors.NotApplied:
+    """Of an edit, alone or in a transaction."""
+    if isinstance(why, Conflict):
+        return refusal_of(why, "written", edit.condition)
+    version = None if why.version is None else version_text(why.version)
+    match why.reason:
+        case "not-found":
+            return errors.NotFound("The key has no value that could live longer; nothing was written.", version=None)
+        case "value-mismatch":
+            detail = "The key has another value, or none; nothing was written. Read it, and decide anew."
+            return errors.ValueMismatch(detail, version=version)
+        case "not-a-number":
+            detail = "The value is no whole number in decimal digits; nothing was written. Put one there, or delete it."
+            return errors.NotANumber(detail, version=version)
+        case "out-of-range":
+            detail = f"The sum would be beyond its limits; nothing was written, and the counter stays at {why.number}."
+            return errors.OutOfRange(detail, version=version, value=int(why.number or 0))
+    is_append = isinstance(edit.action, Append)
+    what, limit = "The value" if is_append else "What is read", getattr(edit.action, "bytes_max", BATCH_BYTES_MAX)
+    return errors.TooLarge(f"{what} would have more than {limit:,} bytes; nothing was written.", limit=limit)
 
 
 def expires_in_s(record: Record, now_ms: int) -> float | None:

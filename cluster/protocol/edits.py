@@ -61,8 +61,8 @@ class Touch(Struct, frozen=True, array_like=True, tag=5):
 class Edited(Struct, frozen=True, array_like=True, tag=7):
     """What came of an edit."""
 
-    version: int | None
-    """That of the write, a deletion's too. Of an edit that writes nothing the value's; None where there is none."""
+    origin: int
+    """The version of what is there afterwards, a deletion's too."""
     size: int
     expires_at_ms: int
     """These two of the value afterwards."""
@@ -196,7 +196,7 @@ def _result(edit: Edit, before: Record, after: Record) -> Edited:
             told = after.without_fences()
         case Get() | Set(tells_old=True) if before.value is not None:
             told = before.without_fences()
-    return Edited(after.origin if edit.writes else _version(after), len(after.value or b""), after.expires_at_ms, told)
+    return Edited(after.origin, len(after.value or b""), after.expires_at_ms, told)
 
 
 def _version(record: Record) -> int | None:

@@ -31,7 +31,7 @@ What must not be lost between these lines, each found the hard way by somebody:
   before was not told. So they count where all that promise tell them, or where an accept of ours bore them.
 * A reader's fence (Settle.fence) is no write: the record is proposed once more, with the fence, under its own origin.
   What comes of it is known by its ballot alone, and an attempt that fails has only closed the door to earlier holders.
-* What an edit writes follows from what was there, and one origin must not name two values: the retry that meets anything
+* What an edit writes follows from what was there, and one origin must not name two values: a retry that meets anything
   but its own write, or what that was made of, is Uncertain. The steps of a transaction need none of this care, for
   twice is once to them: nothing is said of one that has not ended.
 * A prepared ballot (promised with the last accept) is used only while this node's own replica still shows that

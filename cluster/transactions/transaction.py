@@ -74,7 +74,7 @@ class Transaction:
         for some in [[key] for key in keys] if in_order else [keys]:
             waits, holds = len(some) == 1, bool(self.intents)
             locks = [(key, Lock(self.attempt, self._edits(key), waits, holds, now_ms)) for key in some]
-            obstacles = list(filter(None, map(self._locked, some, await self._propose(locks))))
+            obstacles = [one for one in map(self._locked, some, await self._propose(locks)) if one is not None]
             if obstacles:
                 return min(obstacles, key=lambda one: one.place if isinstance(one, Failed) else float("inf"))
         return None

@@ -50,7 +50,7 @@ DECISIONS = REGISTER + b"decision/"
 LOCKING_SHARE = 0.8
 """Of a request's time. Who got its last key at the last moment could only say that nobody knows."""
 ASK_S, HELD_S_MAX = 0.5, 5.0
-"""An attempt is aborted whose coordinator is silent for the first time, or which keeps others waiting for the second."""
+"""An attempt is aborted whose coordinator is silent for the first time, or that keeps others waiting for the second."""
 RESOLVE_S, PAUSE_S, MEET_S = 2.0, 0.02, 0.5
 CLOSE_AFTER_S = 0.1
 """Decisions are gathered for so long, and closed in one round."""
@@ -90,7 +90,9 @@ class Transactions:
         if (here := self._coordinator.why_not_here(request.needed, needs_room=True)) is not None:
             return here
         for place, (key, edit) in enumerate(request.edits):
-            refusal = edit.fence and await self._coordinator.why_not_under(edit.fence, key, deadline_s - self._now_s())
+            if edit.fence is None:
+                continue
+            refusal = await self._coordinator.why_not_under(edit.fence, key, deadline_s - self._now_s())
             if isinstance(refusal, Conflict):
                 if request.once is None:  # else the key refuses it, too, unless an earlier attempt got through
                     return Ended(Failed(place, refusal), refusal.replicas)

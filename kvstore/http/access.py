@@ -43,6 +43,8 @@ class For(Enum):
     """The parameter `key`."""
     PREFIX = auto()
     """Something below the parameter `prefix`; no more than that is shown."""
+    WHOLE_PREFIX = auto()
+    """All below the parameter `prefix`."""
     EVERYTHING = auto()
     EACH = auto()
     """Whatever the body names: demand() is asked of each."""
@@ -58,6 +60,8 @@ class Need(NamedTuple):
 
     right: Right | None
     scope: For
+    also: Right | None = None
+    """A second right for the same."""
 
 
 class ReadTokensFirst(Exception):
@@ -87,25 +91,32 @@ class Access:
 
     def check(self, visit: Visit, route: Route, rest_of_path: str) -> None:
         """Finds out who asks, and whether he may. Raises KvstoreError or ReadTokensFirst."""
-        right, scope = route.needs
+        right, scope, also = route.needs
         if scope in self._open:
             return
-        caller = visit.caller = self.identify(visit)
-        if right is None:
-            return
+        visit.caller = self.identify(visit)
+        if right is not None:
+            self._check(visit, route, right, rest_of_path)
+        if also is not None:
+            self._check(visit, route, also, rest_of_path)
+
+    def _check(self, visit: Visit, route: Route, right: Right, rest_of_path: str) -> None:
+        caller, scope = visit.caller, route.needs.scope
         if route.name_of is not None and scope is For.NAME:
             name, headers, fence = route.name_of(rest_of_path), visit.head.headers, None
             if KV_FENCE in headers:
                 fence = fence_of(headers, Level.STRONG, is_read=right is Right.READ)
             self.demand(caller, right, name if type(name) is bytes else name.encode(), fence)
-        elif scope is For.KEY or scope is For.PREFIX:
-            choice = route.parameters.parse(visit.query, visit.service.view.topology.n)
-            if scope is For.KEY:
-                self.demand(caller, right, choice.key)
-            elif not caller.rights.within(right, choice.prefix.encode()):
-                raise self.lacking(caller, Grant(right, choice.prefix))
-        else:
+            return
+        if scope is For.EVERYTHING:
             self.demand(caller, right, b"")
+            return
+        choice = route.parameters.parse(visit.query, visit.service.view.topology.n)
+        spans = caller.rights.within(right, choice.prefix.encode())
+        if scope is For.KEY:
+            self.demand(caller, right, choice.key)
+        elif not spans or (scope is For.WHOLE_PREFIX and spans != [Span(choice.prefix.encode())]):
+            raise self.lacking(caller, Grant(right, choice.prefix))
 
     def demand(self, caller: Caller, right: Right, name: bytes, fence: Fence | None = None) -> None:
         """Raises Problem unless he may do that with the key or name. A fence shuts others out, as its lock does."""
@@ -140,7 +151,7 @@ class Access:
         if not header:
             self.failures["missing"] += visit.head.raw_path != LIVE  # to clients any answer is a sign of life
             raise Problem("unauthenticated", f"A token is needed here, and nothing was done. {HOW}", headers=CHALLENGE)
-        secret = _secret_in(header)
+        secret = secret_in(header)
         caller = self.keyring.find(secret)
         if caller is None:
             if SECRET.fullmatch(secret) and not visit.has_read_tokens and visit.caller.name is None:
@@ -161,7 +172,7 @@ class Access:
         return WrongToken("unauthenticated", f"{what}, and nothing was done. {HOW}", headers=CHALLENGE)
 
 
-def _secret_in(header: str) -> str:
+def secret_in(header: str) -> str:
     """Empty where there is none. Of Basic it is the password; the user's name where that stands alone."""
     scheme, _, text = header.partition(" ")
     if scheme.lower() != "basic":

@@ -9,7 +9,6 @@ from aiohttp import hdrs
 
 from kvstore.access.tokens import without_secrets
 from kvstore.http.access import For
-from kvstore.paths import KEYS
 from kvstore.told import rfc3339
 
 if TYPE_CHECKING:
@@ -38,7 +37,7 @@ def lines_of(visit: Visit, routes: Routes, status: int | None) -> list[dict[str,
     if visit.client.certificate:
         line["certificate"] = visit.client.certificate
     if name:
-        line["key" if path.startswith(KEYS) else "name"] = _text(name)
+        line["key" if line["right"] in ("read", "write") else "name"] = _text(name)
     for field, _, text in (part.partition("=") for part in visit.query.split("&")):
         if field in ("prefix", "key"):
             line.setdefault(field, _text(text.replace("+", " ")))

@@ -6,8 +6,10 @@ are asked of cluster/locks/locks.py directly.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Literal, Protocol
+from functools import partial
+from typing import Any, Literal, Protocol, TypeVar
 
 import msgspec
 
@@ -16,11 +18,14 @@ from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.moving.admin import Admin
 from kvstore.cluster.protocol.repair_messages import PartitionRepaired
 from kvstore.cluster.requests import ListOutcome, ListRequest, ReadRequest, WriteOutcomes, WriteRequest
+from kvstore.cluster.tasks import settle
+from kvstore.cluster.transactions.outcomes import TransactionOutcome, TransactionRequest
 
 MemberState = Literal["self", "alive", "suspect", "down"]
 """How a node sees a member: itself, heard lately, not heard for a while, given up on for routing."""
 
 Unreachable = Literal["unreachable"]
+T = TypeVar("T")
 
 
 class MemberView(msgspec.Struct, frozen=True):
@@ -74,6 +79,12 @@ class Backend(Protocol):
         timeout_s from now, whatever they say themselves.
         """
 
+    async def transact(self, request: TransactionRequest) -> TransactionOutcome:
+        """Edits of one key or of several."""
+
+    def write_above(self, version: int) -> None:
+        """Weak writes through this node are newer from now on, unless no clock that is right can have given that."""
+
     async def list(self, request: ListRequest) -> ListOutcome:
         """One page of keys."""
 
@@ -85,6 +96,13 @@ class Backend(Protocol):
 
     async def repair(self, partition: int, timeout_s: float) -> PartitionRepaired | str:
         """Compares the partition's replicas now and brings them together; why not, where none could be asked."""
+
+
+async def outcome_of(begin: Callable[[T, Callable[[Any], None]], None], request: T) -> Any:
+    """Awaits what a Backend begins."""
+    outcome: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
+    begin(request, partial(settle, outcome))
+    return await outcome
 
 
 class ClusterView(Protocol):

@@ -39,6 +39,7 @@ from kvstore.cluster.requests import (
     Written,
 )
 from kvstore.errors import KvstoreError, Outcome
+from kvstore.http import sessions
 from kvstore.http.answers import (
     HINTED,
     Answer,
@@ -149,24 +150,24 @@ def parse_operation(sent: Sent, choice: Choice, value_bytes_max: int) -> ReadReq
     operation = sent if isinstance(sent, WrittenOperation) else decode_json(sent, WrittenOperation)
     key = checks.key(operation.key.encode())
     if operation.op == "get":
-        _refuse_fields(operation, (*_FOR_PUT_ONLY, "if_match", "create"))
-        return ReadRequest(key, choice.level, choice.reads_needed, choice.timeout_s, _fence(operation, choice.level))
+        refuse_fields(operation, (*_FOR_PUT_ONLY, "if_match", "create"))
+        return ReadRequest(key, choice.level, choice.reads_needed, choice.timeout_s, fence_in(operation, choice.level))
     if operation.op == "delete":
-        _refuse_fields(operation, _FOR_PUT_ONLY)
+        refuse_fields(operation, _FOR_PUT_ONLY)
         value, content_type = None, ""
     else:
-        value = _value(operation, value_bytes_max)
+        value = value_in(operation.value, operation.value_base64, value_bytes_max)
         content_type = checks.content_type(operation.content_type or DEFAULT_CONTENT_TYPE)
     level, needed, timeout_s = choice.level, choice.writes_needed, choice.timeout_s
     if operation.if_match is operation.create is operation.ttl is operation.fence is UNSET:  # as nearly always
         return WriteRequest(key, value, content_type, level, needed, timeout_s)
-    condition, fence = checks.condition(_condition(operation), level), _fence(operation, level)
+    condition, fence = checks.condition(condition_in(operation), level), fence_in(operation, level)
     ttl_ms = 0 if operation.ttl is UNSET else parse_ttl(operation.ttl)
     return WriteRequest(key, value, content_type, level, needed, timeout_s, condition, ttl_ms, fence)
 
 
-def _value(operation: WrittenOperation, value_bytes_max: int) -> bytes:
-    text, coded = operation.value, operation.value_base64
+def value_in(text: str | UnsetType, coded: str | UnsetType, value_bytes_max: int) -> bytes:
+    """The value that one of the two fields has. This and the next three raise BadRequest."""
     if (text is UNSET) == (coded is UNSET):
         raise bad("value", "a put has either value, a text, or value_base64")
     try:
@@ -177,7 +178,8 @@ def _value(operation: WrittenOperation, value_bytes_max: int) -> bytes:
     return value
 
 
-def _condition(operation: WrittenOperation) -> Condition:
+def condition_in(operation: WrittenOperation) -> Condition:
+    """What its `if_match` or `create` asks."""
     if operation.if_match is UNSET:
         return IF_ABSENT if operation.create is True else ALWAYS
     if operation.create is True:
@@ -188,13 +190,15 @@ def _condition(operation: WrittenOperation) -> Condition:
         raise bad("if_match", f"{fault}; send the one that was read, or *") from None
 
 
-def _fence(operation: WrittenOperation, level: Level) -> Fence | None:
+def fence_in(operation: WrittenOperation, level: Level) -> Fence | None:
+    """Its fence, if it has one."""
     if operation.fence is UNSET:
         return None
     return parse_fence(operation.fence, level, is_read=operation.op == "get")
 
 
-def _refuse_fields(operation: WrittenOperation, names: tuple[str, ...]) -> None:
+def refuse_fields(operation: WrittenOperation, names: tuple[str, ...]) -> None:
+    """Those that mean nothing for it."""
     for name in names:
         if getattr(operation, name) is not UNSET:
             raise bad(name, f"a {operation.op} does not take it")
@@ -427,6 +431,7 @@ class BatchRun:
 
 async def post_batch(visit: Visit) -> Answer:
     """POST."""
+    sessions.refuse(visit)
     operations = parse_batch(await visit.read(BATCH_BYTES_MAX))
     choose_anew(visit)
     service, choice = visit.service, visit.choice

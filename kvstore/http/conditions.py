@@ -28,6 +28,7 @@ from kvstore.storage.ballot import NONE, parse_version, unix_ms_of
 Headers = CIMultiDictProxy[str]
 
 KV_FENCE = istr("KV-Fence")
+IDEMPOTENCY_KEY = istr("Idempotency-Key")
 KV_TURN = istr("KV-Turn")
 
 _ELEMENT = r'[ \t]*(?:(W/)?"([^"]*)"[ \t]*)?'

@@ -19,12 +19,14 @@ import structlog
 from aiohttp import web
 from multidict import CIMultiDictProxy, istr
 
+from kvstore import sessions
 from kvstore.access.attempts import Attempts
 from kvstore.access.audit import AuditLog
 from kvstore.access.keyring import ANYBODY, NOBODY
 from kvstore.access.tokens import without_secrets
 from kvstore.cluster.locks.locks import ClusterLocks
 from kvstore.cluster.pressure.admission import FEW, Admission
+from kvstore.cluster.tasks import Tasks
 from kvstore.errors import KvstoreError
 from kvstore.http.access import Access, Need, ReadTokensFirst, WrongToken
 from kvstore.http.answers import (
@@ -85,6 +87,7 @@ class Service:
     access: Access | None
     """None: authentication is off."""
     audit: AuditLog | None
+    tasks: Tasks
 
 
 @dataclass(slots=True)
@@ -344,6 +347,8 @@ class Dispatcher:
             return
         head = visit.head
         answer.common = self._common(visit.request_id)
+        if visit.session is not None:
+            answer.common += f"{sessions.HEADER}: {visit.session}\r\n"
         if answer.status != OVERLOADED:
             self._overload.holding.answered()
         if self.draining:
@@ -390,9 +395,9 @@ class Visit:
     """One request while it is under way, and among those of its kind: from when all of it is here, for a slow client is
     nobody's load."""
 
-    __slots__ = ("_began_s", "_dispatcher", "_on_answer", "admission", "body_bytes", "caller", "choice", "client",
-                 "deeds", "has_read_tokens", "has_waited", "head", "level", "name", "parsed", "query", "request_id",
-                 "route", "started_s")  # fmt: skip
+    __slots__ = ("_began_s", "_dispatcher", "_on_answer", "admission", "body", "body_bytes", "caller", "choice",
+                 "client", "deeds", "has_read_tokens", "has_waited", "head", "level", "name", "parsed", "query",
+                 "request_id", "route", "session", "started_s")  # fmt: skip
 
     name: Any
     """The key or name in the path; see Route.name_of."""
@@ -426,6 +431,9 @@ class Visit:
         """Whether it waited for others, or with its refusal, so that the time it took says nothing of this node."""
         self.body_bytes = 0
         """In memory."""
+        self.body: bytes | None = None
+        """Where it was read before its route asks for it."""
+        self.session: sessions.Versions | None = None
         given = head.headers.get(REQUEST_ID)
         self.request_id = given if given is not None and _SANE_ID.fullmatch(given) else dispatcher.next_id()
         dispatcher.in_flight += 1
@@ -454,6 +462,8 @@ class Visit:
 
     async def read(self, limit: int) -> bytes:
         """The whole body, of at most `limit` bytes. Raises Problem too-large, slow-body, overloaded, bad-request."""
+        if self.body is not None:
+            return self.body
         body = await self._dispatcher.bodies.read(self.request, limit)
         self.body_bytes = len(body)
         if self._began_s is None:
@@ -484,6 +494,17 @@ class Visit:
         except Exception as fault:
             answer = self.failed(fault)
         self.tell(answer)
+
+    def follow(self, work: Awaitable[Answer]) -> None:
+        """Answers with what that gives or raises: for who has no task, and needs one after all."""
+
+        async def answer() -> None:
+            try:
+                self.tell(await work)
+            except Exception as fault:
+                self.tell(self.failed(fault))
+
+        self.service.tasks.spawn(answer(), "answer a request")
 
     def tell(self, answer: Answer) -> None:
         """The answer."""

@@ -15,6 +15,7 @@ from typing import Any
 from aiohttp import hdrs, web
 from multidict import CIMultiDict, CIMultiDictProxy
 
+from kvstore import sessions
 from kvstore.http.answers import StraightHead
 from kvstore.http.conditions import KV_FENCE
 from kvstore.paths import KEYS
@@ -30,14 +31,15 @@ _KEY_LINE = re.compile(
 )
 """The characters of RFC 3986, but for those that aiohttp's parser has a word to say about. So it has of long lines."""
 _CHANGING = re.compile(
-    rb"\r\n(Content-Length|If-Match|If-None-Match|KV-Turn|X-Request-Id|Traceparent): ([!-~]{1,128})(?=\r\n)",
+    rb"\r\n(Content-Length|If-Match|If-None-Match|KV-Turn|Idempotency-Key|X-Request-Id|Traceparent)"
+    rb": ([!-~]{1,128})(?=\r\n)",
     re.IGNORECASE,
 )
 """Headers that have another value each time, of characters that the parser leaves as they are."""
 _CUT_OUT = rb"\r\n\1: \0"
 """Stands for such a value; no head may have a NUL."""
 _METHODS = {b"GET": "GET", b"HEAD": "HEAD", b"PUT": "PUT"}
-_OUT_OF_THE_ORDINARY = (hdrs.TRANSFER_ENCODING, hdrs.EXPECT, hdrs.UPGRADE, KV_FENCE)
+_OUT_OF_THE_ORDINARY = (hdrs.TRANSFER_ENCODING, hdrs.EXPECT, hdrs.UPGRADE, KV_FENCE, sessions.HEADER)
 """What asks for more than an answer to the bytes that are here."""
 
 

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from kvstore.access.rights import Right
 from kvstore.cluster.levels import Level
+from kvstore.cluster.protocol.edits import Set
 from kvstore.cluster.requests import (
     Condition,
     Conflict,
@@ -23,6 +24,7 @@ from kvstore.cluster.requests import (
     WriteRequest,
     Written,
 )
+from kvstore.http import edits, sessions
 from kvstore.http.access import Page, page_within
 from kvstore.http.answers import (
     HINTED,
@@ -38,6 +40,7 @@ from kvstore.http.answers import (
 )
 from kvstore.http.bodies import Headers, refuse_encoding, require_acceptable, stored_type
 from kvstore.http.conditions import (
+    IDEMPOTENCY_KEY,
     Preconditions,
     fence_of,
     modified_s,
@@ -102,6 +105,7 @@ class KeyValue:
 
     async def get(self, visit: Visit) -> None:
         """GET and HEAD."""
+        sessions.join(visit, visit.name)
         self.begin_get(visit, b"")
 
     def begin_get(self, visit: Visit, body: bytes) -> None:
@@ -113,7 +117,7 @@ class KeyValue:
             found = preconditions(headers, is_read=True), fence_of(headers, choice.level, is_read=True)
             visit.parsed[at] = found
         condition, fence = found
-        wanted = ReadRequest(visit.name, choice.level, choice.reads_needed, choice.timeout_s, fence)
+        wanted = ReadRequest(visit.name, choice.level, choice.reads_needed, choice.timeout_s, fence, choice.at_least)
         self._backend.begin_read(wanted, lambda outcome: visit.respond(self._told, visit, wanted, condition, outcome))
 
     async def put(self, visit: Visit) -> None:
@@ -122,6 +126,7 @@ class KeyValue:
         self._refuse_hot(visit, asked)
         value = await visit.read(self._value_bytes_max)
         choose_anew(visit)
+        sessions.join(visit, visit.name)
         self._write(visit, asked, value)
 
     def begin_put(self, visit: Visit, body: bytes) -> None:
@@ -137,6 +142,7 @@ class KeyValue:
         self._refuse_hot(visit, asked)
         await visit.read(0)
         choose_anew(visit)
+        sessions.join(visit, visit.name)
         self._write(visit, asked, None)
 
     def _asked(self, visit: Visit) -> _Asked:
@@ -154,6 +160,11 @@ class KeyValue:
     def _write(self, visit: Visit, asked: _Asked, value: bytes | None) -> None:
         choice = visit.choice
         condition, narrower, fence, content_type, turn = asked
+        if choice.at_least:
+            self._backend.write_above(choice.at_least)
+        if choice.keep_ttl or choice.idempotency or IDEMPOTENCY_KEY in visit.head.headers:
+            visit.follow(edits.write(visit, Set(value, content_type, choice.keep_ttl)))
+            return
         level, needed, timeout_s = choice.level, choice.writes_needed, choice.timeout_s
         if condition.kind:
             own = visit.client.turns.pop(visit.name, 0)
@@ -184,6 +195,8 @@ class KeyValue:
                 visit.has_waited = True
                 problem.fields = {**problem.fields, "turn": outcome.turn}
             raise problem
+        if visit.session is not None:
+            visit.session.note(wanted.key, outcome.version)
         version = version_text(outcome.version)
         told = receipt(view, level, wanted.needed, outcome.acks, outcome.replicas)
         if outcome.hinted:
@@ -202,6 +215,8 @@ class KeyValue:
         now_ms = self._service.wall_ms()
         if record is not None and level is not Level.STRONG:
             told += age(unix_ms_of(record.origin), now_ms)
+        if record is not None and visit.session is not None:
+            visit.session.note(wanted.key, record.origin)
         version = record.origin if record is not None and record.value is not None else None
         try:
             if record is not None and record.value is not None:  # a condition is for what would be answered without it
@@ -209,8 +224,9 @@ class KeyValue:
             if condition is not None and not condition.is_met(version):
                 raise _no_match(version)
             if record is None or record.value is None:
-                raise Problem("not-found", "The key has no value.", outcome="none")
-            if condition is not None and condition.is_known(version):
+                gone = "" if record is None else f"KV-Deleted: {version_text(record.origin)}\r\n"
+                raise Problem("not-found", "The key has no value.", outcome="none", headers=gone)
+            if record.origin <= visit.choice.newer_than or (condition is not None and condition.is_known(version)):
                 return Answer(304, f"{_described(record, now_ms)}KV-Receipt: {told}\r\n", b"")
         except Problem as problem:
             problem.told = told
@@ -257,9 +273,20 @@ Item = dict[str, str | int | float]
 
 async def list_keys(visit: Visit) -> Answer:
     """GET and HEAD."""
+    choice = visit.choice
+    (entries, following), told = await readable_page(visit, choice.after.encode(), choice.limit)
+    now_ms = visit.service.wall_ms()
+    page: dict[str, list[Item] | str] = {"keys": [_item(entry, choice.values, now_ms) for _, entry in entries]}
+    if following is not None:
+        page["next"] = following.decode()
+    return json_answer(page, headers=f"KV-Receipt: {told}\r\n")
+
+
+async def readable_page(visit: Visit, after: bytes, limit: int) -> tuple[Page[ScanEntry], str]:
+    """Of the keys below the request's prefix that its caller may read; and the receipt. Raises Problem."""
+    sessions.refuse(visit)
     service, choice = visit.service, visit.choice
-    level, needed, after = choice.level, choice.reads_needed, choice.after.encode()
-    told = ""
+    level, needed, told = choice.level, choice.reads_needed, ""
 
     async def fetch(prefix: bytes, limit: int) -> Page[ScanEntry]:
         nonlocal told
@@ -271,12 +298,7 @@ async def list_keys(visit: Visit) -> Answer:
         return [(entry.key, entry) for entry in outcome.entries], outcome.next_after
 
     readable = visit.caller.rights.within(Right.READ, choice.prefix.encode())
-    entries, following = await page_within(readable, after, choice.limit, fetch)
-    now_ms = service.wall_ms()
-    page: dict[str, list[Item] | str] = {"keys": [_item(entry, choice.values, now_ms) for _, entry in entries]}
-    if following is not None:
-        page["next"] = following.decode()
-    return json_answer(page, headers=f"KV-Receipt: {told}\r\n")
+    return await page_within(readable, after, limit, fetch), told
 
 
 def expiry_members(record: Record, now_ms: int) -> dict[str, float]:

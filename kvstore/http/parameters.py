@@ -10,6 +10,7 @@ from typing import Any
 from urllib.parse import unquote_to_bytes
 
 import msgspec
+from msgspec.structs import replace
 
 from kvstore import checks
 from kvstore.checks import bad
@@ -17,6 +18,7 @@ from kvstore.cluster.levels import Level
 from kvstore.cluster.protocol.messages import KEY_BYTES_MAX
 from kvstore.errors import BadRequest
 from kvstore.limits import LIST_LIMIT_MAX
+from kvstore.storage.ballot import parse_version
 
 # -- keys and names ----------------------------------------------------------------------------------------------------
 # Lax decoders leave `%zz` and `%ff` as they are: then `%ff` and `%25ff` are one key, and a key is changed on its way.
@@ -80,6 +82,8 @@ TIMEOUT_S = 5.0
 TIMEOUT_S_MAX = 60.0
 """A client that waits longer is better served by trying again: its connection costs a slot all the while."""
 LIST_LIMIT = 100
+NEVER = "never"
+"""The time to live that a touch takes away."""
 REMEMBERED_MAX = 1_024
 """Parsed queries kept per route: a few kinds of requests make up all of the traffic that matters."""
 
@@ -104,6 +108,20 @@ class Choice(msgspec.Struct, frozen=True, gc=False):
     versions: bool = False
     partition: int = 0
     key: bytes = b""
+    at_least: int = 0
+    newer_than: int = 0
+    """Versions; 0 is none."""
+    keep_ttl: bool = False
+    idempotency: str = ""
+    by: int = 1
+    min: int | None = None
+    max: int | None = None
+    all: bool = False
+
+    def strengthened(self, majority: int) -> Choice:
+        """The same at the strong level."""
+        reads, writes = max(self.reads_needed, majority), max(self.writes_needed, majority)
+        return replace(self, level=Level.STRONG, reads_needed=reads, writes_needed=writes)
 
 
 class Parameters:
@@ -148,10 +166,12 @@ class Parameters:
                 raise bad(_shown(name), f"{self._what} does not take it; known are: {known}")
         if self._needed and self._needed not in fields:
             raise bad(self._needed, f"{self._what} needs it")
+        if self._needed == "ttl" and fields["ttl"] == NEVER:
+            del fields["ttl"]
         values = {name: _PARSERS[name](text) for name, text in fields.items()}
         level = values.pop("consistency", self._default_level)
         reads, writes = (checks.replicas(name, values.pop(name, None), level, n) for name in ("r", "w"))
-        renamed = {_FIELDS.get(name, name): value for name, value in values.items()}
+        renamed = {_FIELDS.get(name, name.replace("-", "_")): value for name, value in values.items()}
         return Choice(level, reads, writes, **self._defaults | renamed)
 
 
@@ -161,10 +181,18 @@ _FIELDS = {"timeout": "timeout_s", "ttl": "ttl_ms"}
 def parameter_set(level: Level) -> Mapping[str, Parameters]:
     """The parsers of all routes, for a node whose requests have this level when they name none."""
     page = ("prefix", "limit", "after")
+    write = ("consistency", "w", "timeout", "idempotency")
     return {
-        "read": Parameters("a read", ("consistency", "r", "timeout"), level),
-        "put": Parameters("a put", ("consistency", "w", "timeout", "ttl"), level),
-        "delete": Parameters("a delete", ("consistency", "w", "timeout"), level),
+        "read": Parameters("a read", ("consistency", "r", "timeout", "at-least", "newer-than"), level),
+        "put": Parameters("a put", (*write, "ttl", "keep-ttl", "at-least"), level),
+        "delete": Parameters("a delete", (*write, "at-least"), level),
+        "incr": Parameters("an increment", (*write, "by", "min", "max", "ttl"), Level.STRONG),
+        "append": Parameters("an append", (*write, "ttl"), Level.STRONG),
+        "touch": Parameters("a touch", (*write, "ttl"), Level.STRONG, needed="ttl"),
+        "getset": Parameters("a getset", (*write, "ttl", "keep-ttl"), Level.STRONG),
+        "txn": Parameters("a transaction", write, Level.STRONG),
+        "count": Parameters("a count", (*page, "consistency", "r", "timeout"), level, limit=0),
+        "sweep": Parameters("a delete by prefix", (*page, "all", "consistency", "r", "w", "timeout"), level, limit=0),
         "batch": Parameters("a batch", ("consistency", "r", "w", "timeout"), level),
         "listing": Parameters("a listing", (*page, "values", "consistency", "r", "timeout"), level),
         "placement": Parameters("a key's placement", ("key", "versions", "timeout"), level, needed="key"),
@@ -211,15 +239,34 @@ def timeout_named(query: str) -> float:
         return inf
 
 
-def parse_ttl(text: str) -> int:
+def parse_ttl(text: str, *, may_be_never: bool = False) -> int:
     """`250ms`, `30s`, `5m`, `1h` or `7d` in milliseconds. Raises BadRequest."""
-    return checks.ttl_ms(duration_ms("ttl", text))
+    return 0 if may_be_never and text == NEVER else checks.ttl_ms(duration_ms("ttl", text))
 
 
 def _whole(name: str, text: str) -> int:
     if _WHOLE.fullmatch(text):
         return int(text)
     raise bad(name, f"{text!a:.40} is no whole number, from 0 on")
+
+
+def _number(name: str, text: str) -> int:
+    if re.fullmatch("[-+ ]?(0|[1-9][0-9]*)", text):  # a plus that was not escaped has become a space
+        return int(text)
+    raise bad(name, f"{text!a:.40} is no whole number")
+
+
+def _version(name: str, text: str) -> int:
+    try:
+        return parse_version(text.strip('"'))
+    except ValueError as wrong:
+        raise bad(name, str(wrong)) from None
+
+
+def _idempotency(text: str) -> str:
+    if text in ("required", "auto"):
+        return text
+    raise bad("idempotency", f"{text!a:.40} is neither required nor auto")
 
 
 def _count(text: str) -> int | str:
@@ -241,8 +288,10 @@ _PARSERS: dict[str, Callable[[str], Any]] = {
     "prefix": str,
     "after": str,
     "limit": lambda text: checks.limit(_whole("limit", text)),
-    "values": partial(_switch, "values"),
-    "versions": partial(_switch, "versions"),
+    **{name: partial(_switch, name) for name in ("values", "versions", "keep-ttl", "all")},
+    **{name: partial(_number, name) for name in ("by", "min", "max")},
+    **{name: partial(_version, name) for name in ("at-least", "newer-than")},
+    "idempotency": _idempotency,
     "partition": partial(_whole, "partition"),
     "key": lambda text: checks.key(text.encode()),
 }

@@ -28,7 +28,7 @@ from kvstore.metrics import VERSION
 
 EXAMPLE_URL = "http://127.0.0.1:7001"
 """The node that the examples ask: the first of `kvstore dev`."""
-COMMON = ("consistency", "r", "w", "timeout")
+COMMON = ("consistency", "r", "w", "timeout", "Idempotency-Key", "idempotency")
 """Parameters that are explained once."""
 
 Node = dict[str, Any]

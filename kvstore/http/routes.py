@@ -5,11 +5,11 @@ from __future__ import annotations
 from functools import partial
 
 from kvstore.access.rights import Right
-from kvstore.http import changes, locks, node_pages, tokens
+from kvstore.http import changes, edits, locks, node_pages, prefixes, tokens
 from kvstore.http.access import For, Need
 from kvstore.http.answers import Answer
 from kvstore.http.batch import post_batch
-from kvstore.http.bodies import Headers, refuse_encoding, require_acceptable, require_json
+from kvstore.http.bodies import VOTE_BODY_BYTES_MAX, Headers, refuse_encoding, require_acceptable, require_json
 from kvstore.http.conditions import refuse_fence
 from kvstore.http.dispatch import Check, Route, Routes, Service, Visit
 from kvstore.http.kv import KeyValue, list_keys
@@ -17,13 +17,20 @@ from kvstore.http.locks import Serve, counted
 from kvstore.http.overload import VITAL
 from kvstore.http.parameters import Parameters, decode_key, decode_name
 from kvstore.http.reference import Reference
+from kvstore.http.repeats import remembered
+from kvstore.http.txn import post_txn
+from kvstore.limits import BATCH_BYTES_MAX
 from kvstore.paths import (
     ABORT,
+    APPEND,
     BATCH,
     CLUSTER,
     COMMIT,
+    COUNT,
     ELECTIONS,
+    GETSET,
     HELD_LOCKS,
+    INCR,
     KEYS,
     LISTING,
     LOCKS,
@@ -31,15 +38,19 @@ from kvstore.paths import (
     PROGRESS,
     RECOVER,
     TOKENS,
+    TOUCH,
+    TXN,
     VOTES,
     WHOAMI,
 )
 
 NODE = "node"
 """The kind of pages about the node and its cluster: there are few of them."""
+OF_KEYS = (KEYS, INCR, APPEND, TOUCH, GETSET)
 READ, WRITE, LOCK = (Need(right, For.NAME) for right in (Right.READ, Right.WRITE, Right.LOCK))
 READ_SOME, LOCK_SOME, ADMIN_SOME = (Need(right, For.PREFIX) for right in (Right.READ, Right.LOCK, Right.ADMIN))
 READ_KEY, ADMIN = Need(Right.READ, For.KEY), Need(Right.ADMIN, For.EVERYTHING)
+READ_WRITE, READ_WRITE_ALL = (Need(Right.WRITE, scope, Right.READ) for scope in (For.NAME, For.WHOLE_PREFIX))
 EACH, TOKEN, HEALTH, METRICS = (Need(None, scope) for scope in (For.EACH, For.NOTHING, For.HEALTH, For.METRICS))
 
 
@@ -51,12 +62,17 @@ def routes(service: Service) -> Routes:
     def of_name(
         operation: str, serve: Serve, parameters: Parameters, check: Check = answerable, kind: str = "lock"
     ) -> Route:
+        serve = remembered(serve, VOTE_BODY_BYTES_MAX)
         return Route(counted(metrics, operation, serve), LOCK, kind, parameters, decode_name, check)
+
+    def of_edit(serve: Serve, needs: Need, parameters: Parameters) -> dict[str, Route]:
+        return {"POST": Route(serve, needs, "write", parameters, decode_key, accepts_json)}
 
     def of_members(serve: Serve) -> Route:
         return Route(serve, ADMIN, NODE, nothing, check=unencoded)
 
     list_held = counted(metrics, "list", locks.LOCKS.list_held)
+    batch, delete_all = remembered(post_batch, BATCH_BYTES_MAX), remembered(prefixes.delete, 0)
     table = Routes(
         named={
             KEYS: {
@@ -64,6 +80,10 @@ def routes(service: Service) -> Routes:
                 "PUT": Route(kv.put, WRITE, "write", known["put"], decode_key, begin=kv.begin_put),
                 "DELETE": Route(kv.delete, WRITE, "write", known["delete"], decode_key),
             },
+            INCR: of_edit(edits.incr, READ_WRITE, known["incr"]),
+            APPEND: of_edit(edits.append, WRITE, known["append"]),
+            TOUCH: of_edit(edits.touch, WRITE, known["touch"]),
+            GETSET: of_edit(edits.getset, READ_WRITE, known["getset"]),
             LOCKS: {
                 **readable(of_name("show", locks.LOCKS.show, known["lock"])),
                 "POST": of_name("acquire", locks.LOCKS.take, known["lock"], sendable),
@@ -83,9 +103,14 @@ def routes(service: Service) -> Routes:
             f"{TOKENS}/": {"DELETE": Route(tokens.revoke, ADMIN_SOME, VITAL, known["token"], decode_name, answerable)},
         },
         pages={
-            LISTING: readable(Route(list_keys, READ_SOME, "page", known["listing"], check=answerable)),
+            LISTING: {
+                **readable(Route(list_keys, READ_SOME, "page", known["listing"], check=answerable)),
+                "DELETE": Route(delete_all, READ_WRITE_ALL, "batch", known["sweep"], check=answerable),
+            },
+            COUNT: readable(Route(prefixes.count, READ_SOME, "page", known["count"], check=answerable)),
+            TXN: {"POST": Route(post_txn, EACH, "batch", known["txn"], check=sendable)},
             HELD_LOCKS: readable(Route(list_held, LOCK_SOME, "lock", known["locks"], check=answerable)),
-            BATCH: {"POST": Route(post_batch, EACH, "batch", known["batch"], check=sendable)},
+            BATCH: {"POST": Route(batch, EACH, "batch", known["batch"], check=sendable)},
             "/v1/repair": {"POST": Route(node_pages.repair, ADMIN, NODE, known["repair"], check=accepts_json)},
             CLUSTER: readable(Route(node_pages.overview, TOKEN, NODE, nothing, check=accepts_json)),
             f"{CLUSTER}/partitions": readable(
@@ -114,7 +139,7 @@ def routes(service: Service) -> Routes:
         },
     )
     reference.served = {
-        f"{prefix}{'{key}' if prefix == KEYS else '{name}'}": one for prefix, one in table.named.items()
+        f"{prefix}{'{key}' if prefix in OF_KEYS else '{name}'}": one for prefix, one in table.named.items()
     }
     reference.served |= table.pages
     return table

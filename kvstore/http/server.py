@@ -91,7 +91,19 @@ class HttpServer:
             access = Access(config, keyring, wall_ms)
         self._tasks, scheme = Tasks(), "https" if config.tls_cert else "http"
         self.service = Service(
-            backend, locks, view, bodies, overload, metrics, known, value_bytes_max, wall_ms, scheme, access, audit
+            backend,
+            locks,
+            view,
+            bodies,
+            overload,
+            metrics,
+            known,
+            value_bytes_max,
+            wall_ms,
+            scheme,
+            access,
+            audit,
+            self._tasks,
         )
         own_hosts = [config.http.host, *(member.host for member in config.members)]
         guard = Guard(own_hosts, config.allowed_hosts, self._member_hosts, scheme)

@@ -39,6 +39,7 @@ from kvstore.cluster.requests import (
     WriteRequest,
 )
 from kvstore.cluster.tasks import Tasks, settle, until
+from kvstore.cluster.transactions.outcomes import TransactionOutcome, TransactionRequest
 from kvstore.config import ConfigError, NodeConfig
 from kvstore.http.backend import Unreachable
 from kvstore.http.server import HttpServer
@@ -50,6 +51,7 @@ from kvstore.node.measures import Measures, register_tls
 from kvstore.node.standing import Standing
 from kvstore.node.view import NodeView
 from kvstore.storage import engine
+from kvstore.storage.ballot import unix_ms_of
 from kvstore.storage.group_commit import GroupCommit
 from kvstore.storage.sqlite.engine import SqliteEngine
 from kvstore.storage.sqlite.folder import DATABASE_NAME
@@ -248,10 +250,10 @@ class Node:
         """See Backend."""
         if not self.standing.is_serving:
             on_outcome(self._unavailable(request.needed))
-        elif request.fence is None:
+        elif request.fence is None and not request.at_least:
             self._cluster.begin_read(request, on_outcome)
-        else:  # its lock is asked first
-            self._tasks.spawn(_told(self._cluster.read(request), on_outcome), "read under a fence")
+        else:  # its lock is asked first, or other replicas afterwards
+            self._tasks.spawn(_told(self._cluster.read(request), on_outcome), "read in several steps")
 
     def begin_write(self, request: WriteRequest, on_outcome: Callable[[Any], None]) -> None:
         """See Backend."""
@@ -270,6 +272,18 @@ class Node:
             self._cluster.begin_writes(requests, timeout_s, on_outcomes)
         else:
             on_outcomes([(place, self._unavailable(request.needed)) for place, request in enumerate(requests)])
+
+    async def transact(self, request: TransactionRequest) -> TransactionOutcome:
+        """See Backend."""
+        if not self.standing.is_serving:
+            return self._unavailable(request.needed)
+        return await self._cluster.transactions.carry_out(request)
+
+    def write_above(self, version: int) -> None:
+        """See Backend."""
+        ballots = self._cluster.ballots
+        if unix_ms_of(version) <= ballots.now_ms() + 1000 * self._config.clock_offset_max_s:
+            ballots.absorb(version)
 
     async def list(self, request: ListRequest) -> ListOutcome:
         """See Backend."""

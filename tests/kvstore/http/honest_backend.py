@@ -17,6 +17,8 @@ from kvstore.cluster.clock import SystemClock
 from kvstore.cluster.membership.topology import Member, Topology
 from kvstore.cluster.moving.outcomes import Plan
 from kvstore.cluster.protocol.changes import Put, Settle
+from kvstore.cluster.protocol.edits import Failed, run
+from kvstore.cluster.protocol.intents import Applied
 from kvstore.cluster.protocol.repair_messages import PartitionRepaired
 from kvstore.cluster.requests import (
     BadFence,
@@ -32,6 +34,7 @@ from kvstore.cluster.requests import (
     WriteRequest,
     Written,
 )
+from kvstore.cluster.transactions.outcomes import Ended, NotYetSupported, TransactionOutcome, TransactionRequest
 from kvstore.http.backend import MemberView, Unreachable
 from kvstore.storage.ballot import NONE, ballot_of
 from kvstore.storage.engine import ScanEntry
@@ -78,6 +81,23 @@ class HonestBackend:
         """When there is one, requests wait for it."""
         self._count = 0
         self._news = asyncio.Event()
+
+    async def transact(self, request: TransactionRequest) -> TransactionOutcome:
+        """It remembers no request."""
+        if request.once is not None:
+            return NotYetSupported(("n2",))
+        await self._arrive(request)
+        records, results, names = dict(self.records), [], self._names(request.needed)
+        for place, (key, edit) in enumerate(request.edits):
+            ran = run([replace(edit, now_ms=NOW_MS)], records.get(key), self._ballot())
+            if isinstance(ran, Failed):
+                return Ended(Failed(place, ran.why), names)
+            records[key], results = ran.record, results + ran.results
+        self.records.update(records)
+        return Ended(Applied(results), names)
+
+    def write_above(self, version: int) -> None:
+        """Its versions only grow."""
 
     async def read(self, request: ReadRequest) -> FencedReadOutcome:
         await self._arrive(request)

@@ -47,7 +47,11 @@ def needed(method: str, path: str) -> str | None:
     """What the manual says, apart from the table. A new route is the cluster's admin's until it is named here."""
     if path in ("/", "*", "/openapi.json", "/livez", "/readyz", "/metrics", "/v1/cluster", "/v1/whoami", "/v1/batch"):
         return None
-    if path.startswith(("/v1/kv", "/v1/cluster/partitions")):
+    if path == "/v1/txn":
+        return None
+    if path.startswith(("/v1/incr", "/v1/getset")) or (method, path) == ("DELETE", "/v1/kv"):
+        return "write:app read:app"
+    if path.startswith(("/v1/kv", "/v1/count", "/v1/append", "/v1/touch", "/v1/cluster/partitions")):
         return "read:app" if method in ("GET", "HEAD") else "write:app"
     if path.startswith(("/v1/locks", "/v1/votes", "/v1/elections")):
         return "lock:app"
@@ -56,17 +60,18 @@ def needed(method: str, path: str) -> str | None:
 
 async def test_every_route_asks_for_its_right(closed: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(attempts, "FREE", 1_000)
-    queries = {"/v1/kv": "?prefix=app/", "/v1/locks": "?prefix=app/", "/v1/cluster/partitions": "?key=app/x"}
+    queries = dict.fromkeys(("/v1/kv", "/v1/locks", "/v1/count"), "?prefix=app/")
+    queries["/v1/cluster/partitions"] = "?key=app/x"
     neighbour = await make(closed, *(f"{right}:{prefix}" for right in RIGHTS for prefix in ("ap", "apple", "app/x/y")))
     of_others = await make(closed, *(f"{right}:{prefix}" for right in RIGHTS for prefix in ("ap", "apple")))
     all_but = {right: await make(closed, *set(RIGHTS) - {right}) for right in RIGHTS}
     only = {grant: await make(closed, grant) for grant in ("admin:", *(f"{right}:app" for right in RIGHTS))}
-    only[None] = await make(closed)
+    only |= {None: await make(closed), "write:app read:app": await make(closed, "write:app", "read:app")}
     for method, pattern, route in served(closed):
         path, grant = pattern.replace("%zz", "app/x") + queries.get(pattern, ""), needed(method, pattern)
         refused = {"": 401, "not-a-token": 401, new_secret(): 401}
         if grant is not None:
-            refused |= {all_but[grant.partition(":")[0]]: 403, only[None]: 403}
+            refused |= {all_but[right]: 403 for right in RIGHTS if right in grant} | {only[None]: 403}
         if grant not in (None, "admin:app"):
             refused[of_others if "prefix" in path else neighbour] = 403
         for token in (*refused, only[grant], ROOT):
@@ -75,7 +80,7 @@ async def test_every_route_asks_for_its_right(closed: Node, monkeypatch: pytest.
             for status, head, body in await answers(closed, method, path, route, lines):
                 assert status == refused[token] if token in refused else status not in (401, 403), (method, path)
                 assert (b"\r\nWWW-Authenticate: Bearer" in head) is (status == 401)
-                assert status != 403 or not body or json.loads(body)["needs"].startswith(grant[:4])
+                assert status != 403 or not body or json.loads(body)["needs"][:4] in grant
                 assert not token or token.encode() not in head + body
             assert token not in refused or not closed.backend.seen
 
@@ -133,6 +138,18 @@ async def test_each_operation_of_a_batch_is_judged_and_noted(closed: Node, tmp_p
         (None, "DELETE", "kvs_...", 401),
     ]
     assert not any(secret in text for secret in (token, ROOT, "hidden"))
+
+
+async def test_what_names_many_keys_needs_the_right_to_each(closed: Node) -> None:
+    headers, put = bearer(await make(closed, "read:app", "write:app", "write:drop/")), {"op": "delete", "key": "app/x"}
+    for body, status in (
+        ({"operations": [put, {"op": "delete", "key": "drop/x"}]}, 200),
+        ({"operations": [put, {"op": "delete", "key": "apple"}]}, 403),
+        ({"operations": [put, {"op": "incr", "key": "drop/x", "by": 0}]}, 403),
+        ({"operations": [put], "compare": [{"key": "drop/x", "exists": True}]}, 403),
+    ):
+        assert (await closed.ask("POST", "/v1/txn", json=body, headers=headers)).status == status
+    assert (await closed.ask("DELETE", "/v1/kv?prefix=app", headers=headers)).status == 403
 
 
 async def test_the_audit_log_follows_a_rotation(closed: Node, tmp_path: Path) -> None:

@@ -1,0 +1,163 @@
+"""Edits of one key: /v1/incr, /v1/append, /v1/touch and /v1/getset, and a PUT or DELETE that has to be one.
+
+All are strong, and end in `transact`, as transactions do (txn.py).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from msgspec import Raw
+from msgspec.structs import replace
+
+from kvstore import checks
+from kvstore.checks import bad
+from kvstore.cluster.levels import Level
+from kvstore.cluster.protocol.edits import Add, Append, Edit, Edited, Failed, Get, Set, Touch, Unsuitable
+from kvstore.cluster.requests import Condition, Conflict, Found, NoRoom, ReadRequest, Unavailable
+from kvstore.cluster.transactions.outcomes import Ended, NameReused, NotYetSupported, Once, TransactionRequest
+from kvstore.http import repeats, sessions
+from kvstore.http.answers import READ_FIRST, Answer, Problem, json_answer, problem_of, receipt
+from kvstore.http.backend import outcome_of
+from kvstore.http.bodies import refuse_encoding, stored_type
+from kvstore.http.conditions import NEVER, Preconditions, fence_of, narrowed, turn_of, write_condition
+from kvstore.http.dispatch import Visit
+from kvstore.paths import value_members
+from kvstore.storage.ballot import version_text
+from kvstore.told import refusal_of_edit, rfc3339
+
+Members = dict[str, Any]
+
+
+async def incr(visit: Visit) -> Answer:
+    """POST."""
+    if await visit.read(visit.service.value_bytes_max):
+        raise bad("body", "an increment has none; write how much to add as ?by=5")
+    return await write(visit, checks.addition(visit.choice.by, visit.choice.min, visit.choice.max))
+
+
+async def append(visit: Visit) -> Answer:
+    """POST."""
+    return await write(visit, Append(*await _value(visit), visit.service.value_bytes_max))
+
+
+async def touch(visit: Visit) -> Answer:
+    """POST."""
+    await visit.read(0)
+    return await write(visit, Touch())
+
+
+async def getset(visit: Visit) -> Answer:
+    """POST."""
+    return await write(visit, Set(*await _value(visit), visit.choice.keep_ttl, tells_old=True))
+
+
+async def _value(visit: Visit) -> tuple[bytes, str]:
+    refuse_encoding(visit.head.headers)
+    content_type = stored_type(visit.head.headers)
+    return await visit.read(visit.service.value_bytes_max), content_type
+
+
+async def write(visit: Visit, action: Set | Add | Append | Touch) -> Answer:
+    """Does that to the key in the path, on the conditions of the headers."""
+    key, headers, choice = visit.name, visit.head.headers, visit.choice
+    condition, narrower = write_condition(headers, choice.level)
+    edit = Edit(action, condition, None, fence_of(headers, choice.level, is_read=False), choice.ttl_ms)
+    once = repeats.once_of(visit, (key, edit, repr(narrower)))
+    if not (once and isinstance(action, Set)):
+        checks.require_strong("change that depends on the value", choice.level, "written")
+    if narrower is not None:
+        condition = await _narrowed(visit, narrower)
+    edit = replace(edit, condition=condition, turn=turn_of(headers) or 0)
+    (result,), ended = await transact(visit, [(key, edit)], once)
+    told = members_of(key, edit, result)
+    told |= {"consistency": Level.STRONG, "acks": len(ended.replicas), "replicas": visit.service.view.topology.n}
+    etag = "" if action == Set(None) else f'ETag: "{told["version"]}"\r\n'
+    return json_answer(told, headers=etag + header_lines(visit, ended))
+
+
+async def _narrowed(visit: Visit, asked: Preconditions) -> Condition:
+    """The version that is there, if it is one of those asked for."""
+    read = ReadRequest(visit.name, Level.STRONG, visit.service.view.topology.majority, visit.choice.timeout_s)
+    found = await outcome_of(visit.service.backend.begin_read, read)
+    if not isinstance(found, Found):
+        raise problem_of(Unavailable(read.needed, 0, ()), "written")
+    version = found.record.origin if found.record is not None and found.record.value is not None else None
+    return narrowed(asked, Conflict(version, 0, ())) or NEVER
+
+
+async def transact(
+    visit: Visit, edits: Sequence[tuple[bytes, Edit]], once: Once | None, places: Sequence[Members] = ({},)
+) -> tuple[list[Edited], Ended]:
+    """The result of each edit. places: what a refusal says of where each stands. Raises Problem."""
+    sessions.join(visit)
+    is_optional = visit.choice.idempotency == "auto"
+    if is_optional and visit.choice.level is not Level.STRONG:
+        raise bad("idempotency", "only strong writes are remembered; send it without")
+    choice = visit.choice = visit.choice.strengthened(visit.service.view.topology.majority)
+    request = TransactionRequest(edits, choice.writes_needed, choice.timeout_s, once)
+    match await visit.service.backend.transact(request):
+        case Ended(answer, replicas, is_replay):
+            ended = Ended(answer, replicas[: request.needed], is_replay)  # so that each answer to it is the same
+        case NameReused():
+            raise repeats.reused()
+        case NotYetSupported(members):
+            why = f"an older version runs on {', '.join(members)}"
+            detail = f"Nothing was done: {why}. Upgrade all nodes first."
+            raise bad("idempotency", f"{why}; send it without") if is_optional else Problem("not-yet-supported", detail)
+        case NoRoom() | Unavailable() if is_optional and edits[0][1].action == Set(None) and len(edits) == 1:
+            raise bad(
+                "idempotency", "there may be no room to remember it, while a deletion needs none; send it without"
+            )
+        case failure:
+            problem = problem_of(failure, "written", unknown=repeats.ASK_AGAIN if once else READ_FIRST)
+            problem.told = _receipt(visit, getattr(failure, "replicas", ()))
+            raise problem
+    if isinstance(answer, Failed):
+        raise _refusal(visit, edits[answer.place][1], answer.why, ended, places[answer.place])
+    if visit.session is not None:
+        for (key, _), result in zip(edits, answer.results, strict=True):
+            visit.session.note(key, result.origin)
+    return answer.results, ended
+
+
+def _refusal(visit: Visit, edit: Edit, why: Conflict | Unsuitable, ended: Ended, place: Members) -> Problem:
+    problem = Problem.of(refusal_of_edit(edit, why))
+    problem.told, problem.headers = _receipt(visit, ended.replicas), repeats.REPLAYED * ended.is_replay
+    if isinstance(why, Conflict) and why.turn:
+        place, visit.has_waited = place | {"turn": why.turn}, True
+    problem.fields = {**problem.fields, **place}
+    return problem
+
+
+def header_lines(visit: Visit, ended: Ended) -> str:
+    """Of the answer to what was applied."""
+    return f"KV-Receipt: {_receipt(visit, ended.replicas)}\r\n{repeats.REPLAYED * ended.is_replay}"
+
+
+def _receipt(visit: Visit, replicas: Sequence[str]) -> str:
+    return receipt(visit.service.view, Level.STRONG, visit.choice.writes_needed, len(replicas), replicas)
+
+
+def members_of(key: bytes, edit: Edit, result: Edited) -> Members:
+    """What is told of it. Expiry is a moment, so that the answer to a repetition is the first one, and still true."""
+    told: Members = {"key": key.decode(), "version": version_text(result.origin)}
+    found: Members | None = None
+    if (record := result.told) is not None:
+        found = {"version": version_text(record.origin), "content_type": record.content_type}
+        found |= value_members(record.value or b"") | _expiry(record.expires_at_ms)
+    match edit.action:
+        case Get():
+            return told | (found or {"version": None})
+        case Set(tells_old=True):
+            told["old"] = found
+        case Add() if found is not None:
+            told["value"] = Raw(found["value"])
+        case Append():
+            told["size"] = result.size
+    return told | _expiry(result.expires_at_ms)
+
+
+def _expiry(at_ms: int) -> Members:
+    return {"expires_at": rfc3339(at_ms)} if at_ms else {}

@@ -1,0 +1,71 @@
+"""All keys below a prefix: GET /v1/count and DELETE /v1/kv. Neither happens at one moment.
+
+Each goes page by page until it is through, has come to its `limit`, or has used half of its time. Then `next` says
+where to go on: so no request runs long, and a client can show how far it is.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+
+from kvstore.checks import bad
+from kvstore.errors import Outcome
+from kvstore.http.answers import Answer, Problem, json_answer, receipt_of_batch
+from kvstore.http.batch import BatchRun, WrittenOperation
+from kvstore.http.dispatch import Visit
+from kvstore.http.kv import readable_page
+from kvstore.limits import LIST_LIMIT_MAX
+
+TIME_SHARE = 0.5
+
+
+async def count(visit: Visit) -> Answer:
+    """GET and HEAD."""
+    walk = _Walk(visit)
+    return walk.answer(count=sum([len(keys) async for keys in walk.pages()]))
+
+
+async def delete(visit: Visit) -> Answer:
+    """DELETE."""
+    if not visit.choice.prefix and not visit.choice.all:
+        raise bad("prefix", "it is empty, and nothing was deleted; add all=true if every key is meant")
+    await visit.read(0)
+    walk, deleted = _Walk(visit), 0
+    try:
+        async for keys in walk.pages():
+            run = BatchRun(visit.service, visit.choice, visit.request_id, visit.caller)
+            results = await run.results([WrittenOperation("delete", key) for key in keys])
+            failures = [result for result in results if result["status"] != 200]
+            deleted += len(results) - len(failures)
+            if failures:
+                worst = max(failures, key=lambda result: result["outcome"] == "unknown")
+                outcome: Outcome = "unknown" if worst["outcome"] == "unknown" else "not-applied"
+                raise Problem(str(worst["code"]), str(worst["detail"]), outcome=outcome)
+    except Problem as problem:
+        if not deleted:
+            raise
+        detail = f"{deleted:,} keys are deleted, and others may be left ({problem.code}). Send the same again."
+        raise Problem("outcome-unknown", detail, outcome="unknown", deleted=deleted) from None
+    return walk.answer(deleted=deleted)
+
+
+class _Walk:
+    def __init__(self, visit: Visit) -> None:
+        self._visit = visit
+        self._after: bytes | None = visit.choice.after.encode()
+
+    async def pages(self) -> AsyncIterator[list[str]]:
+        visit, choice, now_s = self._visit, self._visit.choice, asyncio.get_running_loop().time
+        while self._after is not None:
+            visit.confirm_caller()
+            (entries, self._after), _ = await readable_page(visit, self._after, choice.limit or LIST_LIMIT_MAX)
+            yield [key.decode() for key, _ in entries]
+            if choice.limit or now_s() > visit.started_s + TIME_SHARE * choice.timeout_s:
+                break
+            visit.has_waited = True  # what it takes is no sign of overload
+
+    def answer(self, **counted: int) -> Answer:
+        following = {} if self._after is None else {"next": self._after.decode()}
+        told = receipt_of_batch(self._visit.service.view, self._visit.choice.level)
+        return json_answer(counted | following, headers=f"KV-Receipt: {told}\r\n")

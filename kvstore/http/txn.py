@@ -1,0 +1,129 @@
+"""POST /v1/txn: compare some keys, then read and change some, all or nothing. How: cluster/transactions/."""
+
+from __future__ import annotations
+
+from typing import Literal
+
+from msgspec import UNSET, Struct, UnsetType
+
+from kvstore import checks
+from kvstore.access.rights import Right
+from kvstore.checks import bad
+from kvstore.cluster.levels import Level
+from kvstore.cluster.protocol.edits import Add, Append, Edit, Get, Set, Touch
+from kvstore.cluster.requests import ALWAYS
+from kvstore.errors import KvstoreError
+from kvstore.http import repeats
+from kvstore.http.answers import Answer, Problem, json_answer
+from kvstore.http.batch import WrittenOperation, condition_in, fence_in, refuse_fields, value_in
+from kvstore.http.bodies import decode_strictly
+from kvstore.http.conditions import IF_ABSENT, IF_EXISTS, parse_if_match
+from kvstore.http.dispatch import Visit
+from kvstore.http.edits import Members, header_lines, members_of, transact
+from kvstore.http.parameters import parse_ttl
+from kvstore.limits import BATCH_BYTES_MAX, DEFAULT_CONTENT_TYPE
+
+_VALUE = ("value", "value_base64", "content_type", "ttl")
+_FIELDS = {
+    "get": (),
+    "delete": (),
+    "put": (*_VALUE, "keep_ttl"),
+    "getset": (*_VALUE, "keep_ttl"),
+    "append": _VALUE,
+    "touch": ("ttl",),
+    "incr": ("by", "min", "max", "ttl"),
+}
+"""Of each operation, beside its conditions."""
+_NOT_FOR = {op: tuple(sorted(set().union(*_FIELDS.values()) - set(own))) for op, own in _FIELDS.items()}
+
+
+class _Comparison(Struct, forbid_unknown_fields=True):
+    key: str
+    version: str | UnsetType | None = UNSET
+    """null, which a get tells of a key without a value, stands for none."""
+    exists: bool | UnsetType = UNSET
+    value: str | UnsetType = UNSET
+    value_base64: str | UnsetType = UNSET
+    op = "compare"
+
+    def edit(self, value_bytes_max: int) -> Edit:
+        if [self.version, self.exists, self.value, self.value_base64].count(UNSET) != 3:
+            raise bad("compare", "each has one of version, exists, value and value_base64")
+        if self.exists is not UNSET or self.version is None:
+            return Edit(None, IF_EXISTS if self.exists is True else IF_ABSENT)
+        if self.version is UNSET:
+            return Edit(None, ALWAYS, value_in(self.value, self.value_base64, value_bytes_max))
+        try:
+            return Edit(None, parse_if_match(self.version))
+        except ValueError as wrong:
+            raise bad("version", f"{wrong}; send the one that was read") from None
+
+
+class _Operation(WrittenOperation):
+    op: Literal["get", "put", "delete", "incr", "append", "touch", "getset"]  # type: ignore[assignment]
+    keep_ttl: bool | UnsetType = UNSET
+    by: int | UnsetType = UNSET
+    min: int | UnsetType = UNSET
+    max: int | UnsetType = UNSET
+
+    def edit(self, value_bytes_max: int) -> Edit:
+        refuse_fields(self, _NOT_FOR[self.op])
+        ttl_ms = 0 if self.ttl is UNSET else parse_ttl(self.ttl, may_be_never=self.op == "touch")
+        return Edit(self._action(value_bytes_max), condition_in(self), None, fence_in(self, Level.STRONG), ttl_ms)
+
+    def _action(self, value_bytes_max: int) -> Get | Set | Add | Append | Touch:
+        match self.op:
+            case "get":
+                return Get()
+            case "delete":
+                return Set(None)
+            case "touch" if self.ttl is UNSET:
+                raise bad("ttl", "a touch needs it: a time, or never")
+            case "touch":
+                return Touch()
+            case "incr":
+                least, most = (None if limit is UNSET else limit for limit in (self.min, self.max))
+                return checks.addition(1 if self.by is UNSET else self.by, least, most)
+        value = value_in(self.value, self.value_base64, value_bytes_max)
+        content_type = checks.content_type(self.content_type or DEFAULT_CONTENT_TYPE)
+        if self.op == "append":
+            return Append(value, content_type, value_bytes_max)
+        return Set(value, content_type, self.keep_ttl is True, tells_old=self.op == "getset")
+
+
+class _Body(Struct, forbid_unknown_fields=True):
+    compare: tuple[_Comparison, ...] = ()
+    operations: tuple[_Operation, ...] = ()
+
+
+async def post_txn(visit: Visit) -> Answer:
+    """POST."""
+    checks.require_strong("transaction", visit.choice.level, "written")
+    said = decode_strictly(await visit.read(BATCH_BYTES_MAX), _Body)
+    written: list[_Comparison | _Operation] = [*said.compare, *said.operations]
+    checks.operations(len(written))
+    places: list[Members] = [{"compare": place, "key": one.key} for place, one in enumerate(said.compare)]
+    places += [{"operation": place, "key": one.key} for place, one in enumerate(said.operations)]
+    edits = [_edit(visit, one, place) for one, place in zip(written, places, strict=True)]
+    checks.transaction(edits)
+    visit.deeds = ({"method": one.op.upper(), "right": _rights(one.op)[0], "key": one.key} for one in written)
+    if (access := visit.service.access) is not None:
+        for one, (key, edit) in zip(written, edits, strict=True):
+            for right in _rights(one.op):
+                access.demand(visit.caller, right, key, edit.fence)
+    results, ended = await transact(visit, edits, repeats.once_of(visit, edits), places)
+    told = [members_of(*edit, result) for edit, result in zip(edits, results, strict=True)]
+    return json_answer({"results": told[len(said.compare) :]}, headers=header_lines(visit, ended))
+
+
+def _edit(visit: Visit, written: _Comparison | _Operation, place: Members) -> tuple[bytes, Edit]:
+    try:
+        return checks.key(written.key.encode()), written.edit(visit.service.value_bytes_max)
+    except KvstoreError as refusal:
+        raise Problem(refusal.code, refusal.detail, **refusal.fields, **place) from None
+
+
+def _rights(op: str) -> tuple[Right, ...]:
+    if op in ("compare", "get"):
+        return (Right.READ,)
+    return (Right.WRITE, Right.READ) if op in ("incr", "getset") else (Right.WRITE,)
