@@ -32,6 +32,8 @@ class Batch(msgspec.Struct, eq=False):
     """From when on this node keeps them as hints if no replica has answered: of eventual writes for one copy."""
     is_passed_on: bool = False
     """By this node, as their former primary: see succession.py. If they come back, they stay."""
+    is_folded: bool = False
+    """Its put stands for edits whose versions lie below its first ballot, so it can't begin anew: see coalescing.py."""
 
     @property
     def is_hintable(self) -> bool:

@@ -6,6 +6,8 @@ once: no read could ever come between them. So only the last is proposed. Once i
 each under a version of its own below that of the last; if it is unknown whether it is, so it is of all; if nothing was
 sent, none is.
 
+A run of edits, such as increments, is worked out on the value that is there, and proposed as one compare-and-set.
+
 And a run of writes whose conditions fail is refused at once. What has been chosen, or was found on a majority, was the
 state of the key at a moment of that turn. Those next in the queue who waited all through it could as well have had
 their own turns at that moment; each would else need a round of votes to be told the same.
@@ -18,22 +20,27 @@ ballot is fixed before it is known who will use it; where others wait, it is ask
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import islice, takewhile
+from typing import cast
 
 from msgspec.structs import replace
 
 from kvstore.cluster.ballot_clock import ballot_below
 from kvstore.cluster.coordination.writing.batch import Batch, Write, tell
 from kvstore.cluster.protocol.changes import Put, is_plain_put
+from kvstore.cluster.protocol.edits import Edit
 from kvstore.cluster.protocol.messages import Outcome
-from kvstore.cluster.requests import Unknown, Written
+from kvstore.cluster.protocol.prepared import Prepared
+from kvstore.cluster.requests import Condition, ConditionKind, Conflict, Unknown, Written
 from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record, is_intent
 
 ROOM = 63
 """Ballots below one that is promised while others wait: so many writes can go before it. A millisecond has 4,096."""
+FOLDED_BYTES_MAX = 1 << 20
+"""Each append copies the value."""
 APART_S_MAX = 1.0
 """How far apart their deadlines may be: the earliest becomes that of all."""
 LEFT_S_MIN = 0.1
@@ -42,13 +49,7 @@ LEFT_S_MIN = 0.1
 
 def coalesced(first: Write, waiting: deque[Write], majority: int, now_s: float) -> Write:
     """The write whose turn it is and those behind it that can go with it, as one; these wait no longer."""
-
-    def may_go(write: Write) -> bool:
-        batch, place = write
-        apart_s, left_s = abs(batch.deadline_s - first[0].deadline_s), batch.deadline_s - now_s
-        is_in_time = apart_s <= APART_S_MAX and left_s >= LEFT_S_MIN
-        return is_in_time and batch.needed <= majority and is_plain_put(batch.changes[place][1])
-
+    may_go = partial(_may_go, first, majority, now_s, is_plain_put)
     along = list(takewhile(may_go, islice(waiting, ROOM))) if may_go(first) else []
     if not along:
         return first
@@ -57,6 +58,57 @@ def coalesced(first: Write, waiting: deque[Write], majority: int, now_s: float) 
     together, (last, place) = (first, *along), along[-1]
     deadline_s = min(batch.deadline_s for batch, _ in together)
     return Batch((last.changes[place],), majority, deadline_s, partial(_tell_each, together)), 0
+
+
+def _may_go(first: Write, majority: int, now_s: float, is_alike: Callable[[object], bool], write: Write) -> bool:
+    batch, place = write
+    apart_s, left_s = abs(batch.deadline_s - first[0].deadline_s), batch.deadline_s - now_s
+    is_in_time = apart_s <= APART_S_MAX and left_s >= LEFT_S_MIN
+    return is_in_time and batch.needed <= majority and is_alike(batch.changes[place][1])
+
+
+def folded(
+    writes: Sequence[Write], prepared: Prepared, majority: int, now_s: float, again: Callable[[list[Write]], None]
+) -> tuple[Write, Record, int] | None:
+    """Those of the first of these that are edits and apply, as one put under the prepared ballot; its record; how many.
+
+    The base has not expired. again: is given them where it turns out to be there no longer.
+    """
+    base, edits = prepared.base, list[Edit]()
+
+    def is_alike(change: object) -> bool:
+        return (
+            type(change) is Edit
+            and not (change.condition.kind or change.fence)
+            and not record.is_expired(change.now_ms)
+        )
+
+    record, size = base, 0
+    for batch, place in takewhile(partial(_may_go, writes[0], majority, now_s, is_alike), writes):
+        edit = cast(Edit, batch.changes[place][1])
+        if size > FOLDED_BYTES_MAX or (after := edit.apply(record, prepared.ballot)) is None:
+            break
+        edits.append(edit)
+        record, size = after, size + len(after.value or b"")
+    if not edits or base.value is None:
+        return None
+    together, key = list(writes[: len(edits)]), writes[0][0].changes[writes[0][1]][0]
+    put = Put(record.value, record.content_type, Condition(ConditionKind.IF_VERSION, base.origin), record.expires_at_ms)
+
+    def ended(outcomes: Sequence[tuple[int, Outcome]]) -> None:
+        ((_, outcome),), before = outcomes, cast(Record | None, base)
+        if type(outcome) is Conflict:
+            again(together)
+        elif type(outcome) is not Written:
+            _tell_each(together, outcomes)
+        else:
+            for place, (write, edit) in enumerate(zip(together, edits, strict=True), 1):
+                version = ballot_below(outcome.version, len(edits) - place)
+                tell(write, edit.outcome(before, version, outcome.replicas))
+                before = edit.apply(before, version)
+
+    deadline_s = min(batch.deadline_s for batch, _ in together)
+    return (Batch(((key, put),), majority, deadline_s, ended, is_folded=True), 0), record, len(edits)
 
 
 def _tell_each(together: Sequence[Write], outcomes: Sequence[tuple[int, Outcome]]) -> None:

@@ -21,13 +21,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial
+from itertools import islice
 from typing import cast
 
 import structlog
 
 from kvstore.cluster.coordination.drive import Context, Drive
 from kvstore.cluster.coordination.writing.batch import Batch, Write, tell
-from kvstore.cluster.coordination.writing.coalescing import ROOM, coalesced, take_refused
+from kvstore.cluster.coordination.writing.coalescing import ROOM, coalesced, folded, take_refused
 from kvstore.cluster.coordination.writing.company import Company
 from kvstore.cluster.coordination.writing.contests import Contests, contestant_in
 from kvstore.cluster.coordination.writing.key_queue import KeyQueue
@@ -116,7 +117,7 @@ class Primary:
                 self.context.sweeper.add(queue)
 
     def _put_first(self, key: bytes, writes: list[Write]) -> None:
-        """These have waited for a transaction."""
+        """These have had their turn in vain."""
         is_free = key not in self.queues
         queue = self.queues[key] = self.queues.get(key) or KeyQueue()
         queue.put_first(writes)
@@ -212,6 +213,15 @@ class Primary:
     ) -> tuple[Write, Accept | None]:
         """The same at a key where others wait: those that can go along do."""
         next_ballot = self.context.ballots.tick(room=ROOM)
+        key, change = write[0].changes[write[1]]
+        if type(change) is Edit and not prepared.base.is_expired(self.context.ballots.now_ms()):
+            some = [write, *islice(queue.waiting, ROOM if prepared.ballot == queue.roomy else 0)]
+            if fold := folded(some, prepared, topology.majority, self._now_s(), partial(self._put_first, key)):
+                write, record, count = fold
+                for _ in range(count - 1):
+                    queue.waiting.popleft()
+                queue.served, queue.roomy = count, next_ballot
+                return write, Accept(key, record, next_ballot)
         if prepared.ballot == queue.roomy:
             count = len(queue.waiting)
             write = coalesced(write, queue.waiting, topology.majority, self._now_s())
@@ -261,7 +271,7 @@ class Primary:
             return
         self._refuse_behind(key, end.record, names)
         self.lines.settled(key, change, end.record, is_new=isinstance(end, Chosen))
-        if isinstance(end, Refuted) and self._stands_in_line(write):
+        if isinstance(end, Refuted) and not batch.is_folded and self._stands_in_line(write):
             return
         # A refusal waits for no more replicas than it takes; what a reader's fence marked is no refusal.
         is_done = isinstance(end, Chosen) or (isinstance(change, Settle) and change.is_remembered(end.record))
