@@ -26,7 +26,7 @@ if TYPE_CHECKING:  # the client costs a fifth of a second, and `serve` and `--he
     from kvstore.client.credentials import Credentials
     from kvstore.client.over_http.nodes import Nodes
     from kvstore.client.store import Store
-    from kvstore.client.values import Consistency
+    from kvstore.client.values import Consistency, Count
 
 DEFAULT_ENDPOINTS = ",".join(f"http://127.0.0.1:{port}" for port in (7001, 7002, 7003))
 """Where `kvstore dev` listens."""
@@ -89,8 +89,8 @@ class Choices:
     """The file that takes the place of nodes, for commands that work on either."""
     file_from: ParameterSource = ParameterSource.DEFAULT
     consistency: Consistency | None = None
-    r: str | None = None
-    w: str | None = None
+    r: Count | None = None
+    w: Count | None = None
     timeout: float | None = None
     """Seconds. Like those above None for what the cluster, or the client, does by itself."""
     receipt: bool = False
@@ -249,11 +249,11 @@ def _key(text: str) -> str:
     return text
 
 
-def _count(text: str) -> str:
-    """How many replicas, as the query takes it."""
+def _count(text: str) -> int | str:
+    """How many replicas."""
     if text not in {"one", "quorum", "all"} and not re.fullmatch(r"[0-9]{1,4}", text):
         raise ValueError(f"{text!r} is no number of replicas; write 2, one, quorum or all")
-    return text
+    return int(text) if text.isdigit() else text
 
 
 DURATION = Read("duration", seconds_of)

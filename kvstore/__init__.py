@@ -21,17 +21,20 @@ from __future__ import annotations
 _HOMES = {
     "kvstore.client.connecting": ("connect", "connect_async"),
     "kvstore.embedded": ("open", "open_async"),
-    "kvstore.client.facade": ("Client", "Election", "Lock"),
+    "kvstore.client.facade": ("Client", "Election", "Lock", "Session"),
+    "kvstore.client.keys": ("AsyncSession",),
     "kvstore.client.asynchronous": ("AsyncClient",),
     "kvstore.client.locking": ("AsyncElection", "AsyncLock"),
     "kvstore.client.values": (
         *("Consistency", "Count", "Decision", "Delete", "Entry", "Fence", "Get", "Holder", "Leader", "LockInfo"),
         *("Operation", "Put", "Receipt", "Value", "Written"),
+        *("Append", "Compare", "GetSet", "Incr", "Touch"),
     ),
     "kvstore.errors": (
         *("BadFence", "BadRequest", "ConditionFailed", "DiskFull", "Exists", "Fenced", "KvstoreError", "LockHeld"),
         *("LockLost", "NeedsStrong", "NoNodeReachable", "NotAllowed", "NotApplied", "OutcomeUnknown", "Overloaded"),
         *("QuorumUnavailable", "ReadFailed", "ReadTimedOut", "TooLarge", "Unavailable", "VersionMismatch"),
+        *("NotANumber", "NotFound", "OutOfRange", "ValueMismatch"),
     ),
 }
 _HOME_OF = {name: home for home, names in _HOMES.items() for name in names}

@@ -158,6 +158,11 @@ class ConditionFailed(NotApplied):
     code = "condition-failed"
 
     @property
+    def key(self) -> str | None:
+        """Of a transaction: the key at which it failed."""
+        return self._known("key", str)
+
+    @property
     def version(self) -> str | None:
         """The version that the key has; None where it has no value."""
         return self._known("version", str)
@@ -243,6 +248,11 @@ class OutcomeUnknown(KvstoreError):
 
     code = "outcome-unknown"
     outcome = "unknown"
+
+    @property
+    def idempotency_key(self) -> str | None:
+        """The same call with this, within ten minutes, tells what became of it. None where it was sent without."""
+        return self._known("idempotency_key", str)
 
     @property
     def version(self) -> str | None:

@@ -33,7 +33,8 @@ class Versions:
             raise ValueError(f"it is no session; hand on what the last answer gave, or begin with `{NEW}`") from None
 
     def __str__(self) -> str:
-        packed = b"".join(_ENTRY.pack(digest, version) for digest, version in self._by_digest.items())
+        """Any thread may ask."""
+        packed = b"".join(_ENTRY.pack(digest, version) for digest, version in self._by_digest.copy().items())
         return _MARK + urlsafe_b64encode(packed).decode().rstrip("=")
 
     def reserve(self, key: bytes) -> int | None:
@@ -46,7 +47,14 @@ class Versions:
 
     def note(self, key: bytes, version: int) -> None:
         """That version was written or seen, at any level; a deletion's, too."""
-        digest = _digest_of(key)
+        self._note(_digest_of(key), version)
+
+    def merge(self, other: Versions) -> None:
+        """Notes what a copy of this session has come to."""
+        for digest, version in other._by_digest.items():
+            self._note(digest, version)
+
+    def _note(self, digest: bytes, version: int) -> None:
         if digest in self._by_digest or len(self._by_digest) < KEYS_MAX:
             self._by_digest[digest] = max(version, self._by_digest.get(digest, NONE))
 

@@ -29,7 +29,7 @@ from kvstore.cli.options import (
 )
 from kvstore.cli.output import RowStream, note, show_fields, visible, write_bytes
 from kvstore.client.arguments import checked
-from kvstore.client.store import TIMEOUT_S
+from kvstore.client.store import TIMEOUT_S, Terms
 from kvstore.client.values import Delete, Fence, Get, Operation, Put, Receipt
 from kvstore.errors import KvstoreError, TooLarge
 from kvstore.paths import LISTING, value_members
@@ -161,9 +161,9 @@ def is_meant_for_a_read(consistency: str | None, environment: Mapping[str, str])
 def _ask(choices: Choices, operation: Operation) -> NodeAnswer:
     """Carries the operation out. The receipt goes to stderr if wished, that of a refusal too."""
     from kvstore.client.over_http.answers import read, receipt_of  # noqa: PLC0415 - see cli/options.py
-    from kvstore.client.over_http.store import request_of  # noqa: PLC0415
+    from kvstore.client.over_http.requests import request_of  # noqa: PLC0415
 
-    request = request_of(checked(operation), _query(choices))
+    request = request_of(checked(operation), Terms(choices.consistency, choices.r, choices.w))
 
     async def work(nodes: Nodes) -> NodeAnswer:
         answering = nodes.ask(request, _timeout_s(choices))
@@ -188,7 +188,7 @@ def _ask(choices: Choices, operation: Operation) -> NodeAnswer:
 def _query(choices: Choices, **more: str | None) -> dict[str, str]:
     """The parameters of a request that were chosen."""
     chosen = {"consistency": choices.consistency, "r": choices.r, "w": choices.w, **more}
-    return {name: choice for name, choice in chosen.items() if choice is not None}
+    return {name: str(choice) for name, choice in chosen.items() if choice is not None}
 
 
 def _timeout_s(choices: Choices) -> float:

@@ -11,16 +11,20 @@ import math
 import operator
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from typing import Any, TypeVar
 
 import orjson
 from msgspec import UNSET, UnsetType
+from msgspec.structs import asdict, replace
 
-from kvstore.client.values import Count, Delete, Fence, Fencing, Found, Get, Operation, Put, Versioned
+from kvstore.client.values import Compare, Count, Fence, Fencing, Found, Operation, Put, Step, Versioned
 from kvstore.errors import BadRequest
 
 T = TypeVar("T")
+S = TypeVar("S", bound=Step)
 
+IDEMPOTENCY_KEY_CHARACTERS_MAX = 255
 SECONDS_MAX = 999_999_999.0
 """More is as good as for ever, and nodes read no longer number."""
 
@@ -117,36 +121,77 @@ def condition_of(if_match: Found | str | UnsetType, create: bool = False) -> str
         return None if create else if_match
     if create:
         raise BadRequest("A write has one condition: if_match or create; nothing was written.", code="bad-parameter")
-    if isinstance(if_match, str):
-        return line_of("if_match", if_match)
-    if not isinstance(if_match, Versioned):
-        raise TypeError(f"if_match is what get() returned, or a version, not {type(if_match).__name__}")
-    return if_match.version
+    return version_of("if_match", if_match)
 
 
-def checked(operation: Operation) -> Operation:
+def version_of(name: str, given: object) -> str:
+    """A version, or that of what was read or written."""
+    if isinstance(given, str):
+        return line_of(name, given)
+    if not isinstance(given, Versioned):
+        raise TypeError(f"{name} is what get() returned, or a version, not {type(given).__name__}")
+    return given.version
+
+
+def idempotency_key_of(name: str, given: object) -> str:
+    """What names a write, without the spaces and quotes that a header loses."""
+    text = line_of(name, given).strip(' "')
+    if not (text.isascii() and 0 < len(text) <= IDEMPOTENCY_KEY_CHARACTERS_MAX):
+        raise _bad(name, f"it is 1 to {IDEMPOTENCY_KEY_CHARACTERS_MAX} characters of ASCII, such as a UUID")
+    return text
+
+
+_CHECKS: dict[str, Callable[[Any], object]] = {
+    "key": partial(text_of, "a key"),
+    "value": bytes_of,
+    "if_match": condition_of,
+    "create": bool,
+    "fence": fence_of,
+    "ttl": partial(maybe, seconds_of, "ttl"),
+    "keep_ttl": bool,
+    "content_type": partial(maybe, line_of, "content_type"),
+    "by": partial(whole_of, "by"),
+    "min": partial(maybe, whole_of, "min"),
+    "max": partial(maybe, whole_of, "max"),
+}
+"""By the field of an operation."""
+
+
+def checked(operation: S) -> S:
     """An operation as stores take it: of text, bytes, seconds, a Fence, and a condition as condition_of() has it."""
-    match operation:
-        case Get():
-            return Get(text_of("a key", operation.key), fence_of(operation.fence))
-        case Put() | Delete():
-            return checked_write(operation)
-    raise TypeError(f"an operation is a Put, a Get or a Delete, not {type(operation).__name__}")
+    kind = type(operation)
+    if not issubclass(kind, Step):
+        raise TypeError(f"an operation is a Put, Get, Delete, Incr, Append, Touch or GetSet, not {kind.__name__}")
+    fields: dict[str, Any] = {name: _CHECKS[name](given) for name, given in asdict(operation).items()}
+    if fields.get("create"):
+        fields |= {"if_match": condition_of(fields["if_match"], create=True), "create": False}
+    return replace(operation, **fields)
 
 
-def checked_write(operation: Put | Delete) -> Put | Delete:
-    """The same of what changes a key."""
-    key, fence = text_of("a key", operation.key), fence_of(operation.fence)
-    if isinstance(operation, Delete):
-        return Delete(key, condition_of(operation.if_match), fence)
-    return Put(
-        key,
-        bytes_of(operation.value),
-        condition_of(operation.if_match, operation.create),
-        fence=fence,
-        ttl=maybe(seconds_of, "ttl", operation.ttl),
-        content_type=maybe(line_of, "content_type", operation.content_type),
-    )
+def checked_for_batch(operation: object) -> Operation | BadRequest:
+    """The same, or why it means nothing, which leaves the rest of its batch alone."""
+    if not isinstance(operation, Operation):
+        raise TypeError(f"an operation is a Put, a Get or a Delete, not {type(operation).__name__}; txn() takes more")
+    if isinstance(operation, Put) and operation.keep_ttl:
+        return _bad("keep_ttl", "put() and txn() take it, a batch does not")
+    try:
+        return checked(operation)
+    except BadRequest as error:
+        return error
+
+
+def checked_comparison(given: object) -> Compare:
+    """A comparison as stores take it: with a value, or with a version as condition_of() has it."""
+    if not isinstance(given, Compare):
+        raise TypeError(f"a comparison is a Compare, not {type(given).__name__}")
+    key = text_of("a key", given.key)
+    if [given.version is not UNSET, given.exists is not None, given.value is not None].count(True) != 1:
+        raise _bad("compare", "each has one of version, exists and value")
+    if given.value is not None:
+        return Compare(key, value=bytes_of(given.value))
+    if given.exists is not None:
+        return Compare(key, "*" if given.exists else None)
+    return Compare(key, maybe(version_of, "version", given.version))
 
 
 def _bad(name: str, why: str) -> BadRequest:

@@ -10,52 +10,31 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from functools import partial, wraps
 from typing import Any, Concatenate, ParamSpec, Self, TypeVar
 
-from msgspec import UNSET, UnsetType
-from msgspec.structs import replace
-
+from kvstore.client import prefixes
 from kvstore.client.arguments import (
-    bytes_of,
-    checked,
-    checked_write,
-    count_of,
-    fence_of,
+    checked_for_batch,
     json_of,
     maybe,
     seconds_of,
     text_of,
     whole_of,
 )
+from kvstore.client.keys import AsyncKeys, AsyncSession, told
 from kvstore.client.locking import AsyncElection, AsyncHold, AsyncLock, Clock
 from kvstore.client.store import Opened, Results, Store, Terms
-from kvstore.client.updating import UPDATE_S, Change, Tries
 from kvstore.client.values import (
     Consistency,
     Count,
-    Data,
     Decision,
-    Delete,
     Entry,
-    Fence,
-    Fencing,
-    Found,
-    Get,
     LockInfo,
     LockInfos,
     Operation,
-    Put,
-    Value,
-    Versioned,
-    Written,
 )
-from kvstore.errors import BadRequest, Exists, VersionMismatch
+from kvstore.errors import BadRequest
 
 Hold = TypeVar("Hold", bound=AsyncHold)
-Result = TypeVar("Result")
 Given = ParamSpec("Given")
-
-LEAST_S = 0.001
-"""For a step whose time is over: it is the store that says so."""
-
 
 PAGE_KEYS, PAGE_KEYS_WITH_VALUES = 1_000, 100
 """A page is read whole into memory: a hundred values of 1 MiB are as much as that should take."""
@@ -99,7 +78,7 @@ def _one_by_one(
     return entries
 
 
-class AsyncClient:
+class AsyncClient(AsyncKeys):
     """A client of a cluster or a file, for one event loop at a time. Usable at once; `async with` closes it.
 
     Every call has one deadline, `timeout` seconds, whatever it takes to keep it: other nodes, later tries. What a
@@ -109,8 +88,8 @@ class AsyncClient:
 
     def __init__(self, store: Store, *, consistency: Consistency | None = None, clock: Clock = time.monotonic) -> None:
         """consistency: of calls that name none; None is the cluster's default. clock: what leases are counted by."""
+        super().__init__(consistency)
         self._store, self._clock = store, clock
-        self._consistency = maybe(text_of, "consistency", consistency)
         self._made_of = partial(AsyncClient, consistency=consistency), (store,)
         self._opening = asyncio.Lock()
         self._home: tuple[int, asyncio.AbstractEventLoop] | None = None
@@ -139,119 +118,12 @@ class AsyncClient:
 
     # -- keys and values -------------------------------------------------------------------------------------------
 
-    async def get(
-        self,
-        key: str,
-        *,
-        fence: Fence | Fencing | None = None,
-        consistency: Consistency | None = None,
-        r: Count | None = None,
-        timeout: float | None = None,
-    ) -> Value | None:
-        """The value of a key; None where there is none.
+    def session(self, header: str | None = None, *, consistency: Consistency | None = None) -> AsyncSession:
+        """The calls for keys, whose reads at any level never show less than they have written or seen.
 
-        fence: a held lock, or its fence, for a value that decides what is written under it: from this read on who held
-        the lock before does not write to the key. Fenced if the key has seen a higher one.
+        header: that of a session to go on with; BadRequest where it is none. consistency: in place of the client's.
         """
-        what = Get(text_of("a key", key), fence_of(fence))
-        terms = self._terms(consistency, timeout, r=r)
-        return await (await self._opened()).read(what, terms)
-
-    async def put(
-        self,
-        key: str,
-        value: Data,
-        *,
-        if_match: Found | str | UnsetType = UNSET,
-        create: bool = False,
-        fence: Fence | Fencing | None = None,
-        ttl: float | None = None,
-        content_type: str | None = None,
-        consistency: Consistency | None = None,
-        w: Count | None = None,
-        timeout: float | None = None,
-    ) -> Written:
-        """Writes a value; text as UTF-8. Another type than bytes and text is a TypeError.
-
-        if_match: what get() returned, None too: only if the key has not been written since, else VersionMismatch. Or a
-        version, or `*` for any value. Without it the value goes over whatever is there. create: only where there is no
-        value, else Exists. fence: a held lock, or its fence: only if the key has seen no higher one, else Fenced.
-        ttl: the value expires after so many seconds.
-        """
-        put = Put(key, value, if_match, create, fence, ttl, content_type)
-        return await self._write(put, consistency, w, timeout)
-
-    async def delete(
-        self,
-        key: str,
-        *,
-        if_match: Found | str | UnsetType = UNSET,
-        fence: Fence | Fencing | None = None,
-        consistency: Consistency | None = None,
-        w: Count | None = None,
-        timeout: float | None = None,
-    ) -> Written:
-        """Deletes a key; deleting what is not there succeeds. The conditions are those of put()."""
-        return await self._write(Delete(key, if_match, fence), consistency, w, timeout)
-
-    async def compare_and_set(
-        self,
-        key: str,
-        expected: Found | Data,
-        value: Data | None,
-        *,
-        fence: Fence | Fencing | None = None,
-        ttl: float | None = None,
-        content_type: str | None = None,
-        timeout: float | None = None,
-    ) -> Written:
-        """Writes the value if the key is as expected, as one step; value None deletes. Always strong.
-
-        expected: bytes or text that the value must equal; a Value, whose version must still be there; None, the key
-        must be absent. Raises VersionMismatch where it is not so, Exists where it should have been absent.
-        """
-        if value is None and (ttl is not None or content_type is not None):
-            raise ValueError("a deletion has no ttl and no content_type")
-        if_match = expected if expected is None or isinstance(expected, Versioned) else UNSET
-        write = checked_write(
-            Delete(key, if_match, fence)
-            if value is None
-            else Put(key, value, if_match, False, fence, ttl, content_type)
-        )
-        terms = self._terms("strong", timeout)
-        wanted = None if expected is None or isinstance(expected, Versioned) else bytes_of(expected)
-        store = await self._opened()
-        if wanted is None:
-            return await store.write(write, terms)
-        return await _write_over_value(store, write, wanted, terms)
-
-    async def update(
-        self,
-        key: str,
-        function: Change,
-        *,
-        fence: Fence | Fencing | None = None,
-        ttl: float | None = None,
-        content_type: str | None = None,
-        timeout: float = UPDATE_S,
-    ) -> Written | None:
-        """Writes what the function makes of the key's value, as one step: nobody else's write is lost. Always strong.
-
-        function: told what get() returns, it returns the new value, or None to leave the key as it is; then so does
-        this. It is called anew each time that another wrote in between, so it should do nothing else. timeout: for all
-        tries together; then VersionMismatch says that it was given up.
-        """
-        tries = Tries(timeout)
-        while True:
-            found = await self.get(key, consistency="strong")
-            if (value := function(found)) is None:
-                return None
-            try:
-                return await self.put(
-                    key, value, if_match=found, fence=fence, ttl=ttl, content_type=content_type, consistency="strong"
-                )
-            except VersionMismatch as error:
-                tries.lost(error)
+        return AsyncSession(self._opened, consistency or self._consistency, header)
 
     def pages(
         self,
@@ -279,6 +151,43 @@ class AsyncClient:
 
     list = _one_by_one(pages)
 
+    async def count(
+        self,
+        prefix: str = "",
+        *,
+        progress: prefixes.Progress | None = None,
+        consistency: Consistency | None = None,
+        r: Count | None = None,
+        timeout: float | None = None,
+    ) -> int:
+        """How many keys have this prefix. No snapshot: they are counted page by page.
+
+        progress: told after each page how many there are so far. timeout: for each page.
+        """
+        prefix, terms = text_of("prefix", prefix), self._terms(consistency, timeout, r=r)
+        return await prefixes.count(await self._opened(), prefix, terms, progress)
+
+    async def delete_prefix(
+        self,
+        prefix: str,
+        *,
+        all: bool = False,
+        progress: prefixes.Progress | None = None,
+        consistency: Consistency | None = None,
+        w: Count | None = None,
+        idempotency_key: str | None = None,
+        timeout: float | None = None,
+    ) -> int:
+        """Deletes the keys with this prefix, page by page as count() goes; how many they were.
+
+        all: must be True for the empty prefix. After OutcomeUnknown some may be left: call it again.
+        """
+        prefix, terms = text_of("prefix", prefix), self._terms(consistency, timeout, idempotency_key, w=w)
+        if not prefix and not all:
+            detail = "The prefix is empty, and nothing was deleted; add all=True if every key is meant."
+            raise BadRequest(detail, code="bad-parameter", parameter="prefix")
+        return await prefixes.delete(await self._opened(), prefix, terms, progress)
+
     async def batch(
         self,
         operations: Sequence[Operation],
@@ -286,6 +195,7 @@ class AsyncClient:
         consistency: Consistency | None = None,
         r: Count | None = None,
         w: Count | None = None,
+        idempotency_key: str | None = None,
         timeout: float | None = None,
     ) -> Results:
         """Carries out many operations, Put, Get and Delete, with one result for each, in order. Not atomic.
@@ -293,12 +203,12 @@ class AsyncClient:
         What was refused, or may have happened, is an error in the list; a Get of what is not there is None. Raises
         where nothing is known of any of them: OutcomeUnknown then holds for each.
         """
-        operations, terms = [*operations], self._terms(consistency, timeout, r=r, w=w)
-        steps = [_step_or_refusal(operation) for operation in operations]
+        operations, terms = [*operations], self._terms(consistency, timeout, idempotency_key, r=r, w=w)
+        steps = [checked_for_batch(operation) for operation in operations]
         sent = [step for step in steps if not isinstance(step, BadRequest)]
         results = iter(await (await self._opened()).batch(sent, terms))
         return [
-            step if isinstance(step, BadRequest) else _told(operation, next(results))
+            step if isinstance(step, BadRequest) else told(operation, next(results))
             for operation, step in zip(operations, steps, strict=True)
         ]
 
@@ -345,23 +255,6 @@ class AsyncClient:
 
     # ---------------------------------------------------------------------------------------------------------------
 
-    async def _write(
-        self, operation: Put | Delete, consistency: Consistency | None, w: Count | None, timeout: float | None
-    ) -> Written:
-        what = checked_write(operation)
-        has_condition = what.if_match is not UNSET
-        terms = self._terms(consistency or ("strong" if has_condition else None), timeout, w=w)
-        try:
-            return await (await self._opened()).write(what, terms)
-        except Exists as error:
-            raise _told(operation, error) from None
-
-    def _terms(
-        self, consistency: Consistency | None, timeout: float | None, *, r: Count | None = None, w: Count | None = None
-    ) -> Terms:
-        level: Any = maybe(text_of, "consistency", consistency or self._consistency)
-        return Terms(level, maybe(count_of, "r", r), maybe(count_of, "w", w), maybe(seconds_of, "timeout", timeout))
-
     async def _opened(self) -> Store:
         if self._is_closed:
             raise RuntimeError("this client is closed")
@@ -388,40 +281,3 @@ class AsyncClient:
         hold = kind(self._opened, name, owner, ttl_s=ttl_s, wait_s=wait_s, permits=permits, clock=self._clock)
         self._holds.add(hold)
         return hold
-
-
-async def _write_over_value(store: Store, write: Put | Delete, expected: bytes, terms: Terms) -> Written:
-    """Writes if the value equals this one, whatever its version. Raises VersionMismatch."""
-    now_s = asyncio.get_running_loop().time
-    deadline_s = now_s() + (store.timeout_s if terms.timeout_s is None else terms.timeout_s)
-    while True:
-        found = await store.read(Get(write.key), replace(terms, timeout_s=max(deadline_s - now_s(), LEAST_S)))
-        if found is None:
-            raise VersionMismatch("The key has no value, which is not what was expected; nothing was written.")
-        if found.value != expected:
-            raise VersionMismatch(
-                f"The value is another than expected, version {found.version} now; nothing was written.",
-                version=found.version,
-            )
-        over = replace(write, if_match=found.version)
-        try:
-            return await store.write(over, replace(terms, timeout_s=max(deadline_s - now_s(), LEAST_S)))
-        except VersionMismatch:
-            # Somebody wrote in between: the same value maybe, under another version.
-            if now_s() >= deadline_s:
-                raise
-
-
-def _step_or_refusal(operation: Operation) -> Operation | BadRequest:
-    try:
-        return checked(operation)
-    except BadRequest as error:
-        return error
-
-
-def _told(operation: Operation, result: Result) -> Result | VersionMismatch:
-    """The result; one error for all that if_match refuses, whether there was a value or not."""
-    if not isinstance(result, Exists) or isinstance(operation, Get) or operation.if_match is not None:
-        return result
-    detail = f"{result.detail} if_match=None says that nothing was there; without if_match, any value is written over."
-    return VersionMismatch(detail, status=result.status, receipt=result.receipt, **result.fields)

@@ -20,6 +20,7 @@ def connect(
     timeout: float = TIMEOUT_S,
     consistency: Consistency | None = None,
     routing: bool = True,
+    idempotent: bool = True,
     token: str | None = None,
     token_file: File | None = None,
     ca: File | None = None,
@@ -33,6 +34,9 @@ def connect(
     default if None; routing: whether a call begins at the node that spares the others work (docs/client.md), once the
     client knows which that is, rather than at the first that answers.
 
+    idempotent: whether strong writes bear a random Idempotency-Key, and are sent again when their answer is lost.
+    Without it they take one round among the nodes in place of four, and a lost answer is OutcomeUnknown.
+
     token, or token_file: for nodes that ask for one. For `https://`, files in PEM: ca, the authorities to trust in
     place of the system's; cert and key, for nodes that ask for a certificate. What is None is taken from KVSTORE_TOKEN,
     KVSTORE_TOKEN_FILE, KVSTORE_CA, KVSTORE_CERT and KVSTORE_KEY. Files are read again when they change.
@@ -40,7 +44,9 @@ def connect(
     Raises ValueError for an address that is none, or a file that is of no use. Nothing is sent yet.
     """
     credentials = Credentials.of(os.environ, token=token, token_file=token_file, ca=ca, cert=cert, key=key)
-    store = HttpStore(endpoints, credentials, timeout_s=seconds_of("timeout", timeout), routing=routing)
+    store = HttpStore(
+        endpoints, credentials, timeout_s=seconds_of("timeout", timeout), routing=routing, idempotent=idempotent
+    )
     return Client(store, consistency=consistency)
 
 
@@ -50,6 +56,7 @@ def connect_async(
     timeout: float = TIMEOUT_S,
     consistency: Consistency | None = None,
     routing: bool = True,
+    idempotent: bool = True,
     token: str | None = None,
     token_file: File | None = None,
     ca: File | None = None,
@@ -58,5 +65,7 @@ def connect_async(
 ) -> AsyncClient:
     """The same for code that awaits: to be used on one event loop, and closed with `async with` or close()."""
     credentials = Credentials.of(os.environ, token=token, token_file=token_file, ca=ca, cert=cert, key=key)
-    store = HttpStore(endpoints, credentials, timeout_s=seconds_of("timeout", timeout), routing=routing)
+    store = HttpStore(
+        endpoints, credentials, timeout_s=seconds_of("timeout", timeout), routing=routing, idempotent=idempotent
+    )
     return AsyncClient(store, consistency=consistency)

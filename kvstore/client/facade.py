@@ -12,15 +12,17 @@ from __future__ import annotations
 import contextlib
 import threading
 import weakref
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine, Iterator
 from functools import partial, wraps
 from typing import Any, Concatenate, ParamSpec, Self, TypeVar
 
 from kvstore.client.asynchronous import AsyncClient, Pages
 from kvstore.client.background_loop import BackgroundLoop
+from kvstore.client.keys import AsyncKeys, AsyncSession
 from kvstore.client.locking import AsyncElection, AsyncHold, AsyncLock
 from kvstore.client.store import CALLER, Store
-from kvstore.client.updating import UPDATE_S, Change, Tries
+from kvstore.client.updating import UPDATE_S, Change, Tries, as_one_of_several
 from kvstore.client.values import Consistency, Entry, Fence, Fencing, Leader, Written
 from kvstore.errors import KvstoreError, LockLost, VersionMismatch
 
@@ -143,12 +145,12 @@ class Election(Hold):
 
 
 def _without_await(
-    method: Callable[Concatenate[AsyncClient, Given], Coroutine[Any, Any, Result]],
-) -> Callable[Concatenate[Client, Given], Result]:
+    method: Callable[Concatenate[Any, Given], Coroutine[Any, Any, Result]],
+) -> Callable[Concatenate[Keys, Given], Result]:
     """The same method, with the same arguments, for who waits for its result."""
 
     @wraps(method)
-    def call(client: Client, /, *args: Given.args, **named: Given.kwargs) -> Result:
+    def call(client: Keys, /, *args: Given.args, **named: Given.kwargs) -> Result:
         return client._run(lambda: method(client._async, *args, **named))
 
     return call
@@ -168,7 +170,74 @@ def _one_by_one(
     return entries
 
 
-class Client:
+class Keys(ABC):
+    """The calls for single keys and transactions, which AsyncKeys describes."""
+
+    _async: AsyncKeys
+
+    get = _without_await(AsyncKeys.get)
+    put = _without_await(AsyncKeys.put)
+    delete = _without_await(AsyncKeys.delete)
+    exists = _without_await(AsyncKeys.exists)
+    incr = _without_await(AsyncKeys.incr)
+    append = _without_await(AsyncKeys.append)
+    touch = _without_await(AsyncKeys.touch)
+    getset = _without_await(AsyncKeys.getset)
+    txn = _without_await(AsyncKeys.txn)
+    compare_and_set = _without_await(AsyncKeys.compare_and_set)
+
+    def update(
+        self,
+        key: str,
+        function: Change,
+        *,
+        fence: Fence | Fencing | None = None,
+        ttl: float | None = None,
+        content_type: str | None = None,
+        timeout: float = UPDATE_S,
+    ) -> Written | None:
+        """See AsyncKeys. The function runs in the caller's thread."""
+        tries = Tries(timeout)
+        while True:
+            found = self.get(key, consistency="strong")
+            if (value := function(found)) is None:
+                return None
+            try:
+                with as_one_of_several():
+                    return self.put(
+                        key,
+                        value,
+                        if_match=found,
+                        fence=fence,
+                        ttl=ttl,
+                        content_type=content_type,
+                        consistency="strong",
+                    )
+            except VersionMismatch as error:
+                tries.lost(error)
+
+    @abstractmethod
+    def _run(self, work: Callable[[], Coroutine[Any, Any, Result]]) -> Result:
+        """Carries work out on the client's own loop."""
+
+
+class Session(Keys):
+    """Calls whose reads never show less than they have written or seen. It lasts as long as its client."""
+
+    def __init__(self, client: Client, session: AsyncSession) -> None:
+        self._client = client
+        self._async: AsyncSession = session
+
+    @property
+    def header(self) -> str:
+        """The session as it stands, for a cookie, for session() of any client, or for the header KV-Session."""
+        return self._async.header
+
+    def _run(self, work: Callable[[], Coroutine[Any, Any, Result]]) -> Result:
+        return self._client._run(work)
+
+
+class Client(Keys):
     """A client of a cluster or a file. Usable at once, by any thread; `with` closes it.
 
     Entered with `async with` it gives an AsyncClient instead, whose methods are to be awaited. Otherwise its work is
@@ -178,7 +247,7 @@ class Client:
 
     def __init__(self, store: Store, *, consistency: Consistency | None = None) -> None:
         """consistency: of calls that name none; None is the cluster's default."""
-        self._async = AsyncClient(store, consistency=consistency)
+        self._async: AsyncClient = AsyncClient(store, consistency=consistency)
         self._background = BackgroundLoop(self._async.close)
         self._is_async = False
         weakref.finalize(self, self._background.leave).atexit = False
@@ -209,34 +278,12 @@ class Client:
 
     # -- keys and values -------------------------------------------------------------------------------------------
 
-    get = _without_await(AsyncClient.get)
-    put = _without_await(AsyncClient.put)
-    delete = _without_await(AsyncClient.delete)
-    compare_and_set = _without_await(AsyncClient.compare_and_set)
+    def session(self, header: str | None = None, *, consistency: Consistency | None = None) -> Session:
+        """The calls for keys, whose reads at any level never show less than they have written or seen."""
+        return Session(self, self._async.session(header, consistency=consistency))
 
-    def update(
-        self,
-        key: str,
-        function: Change,
-        *,
-        fence: Fence | Fencing | None = None,
-        ttl: float | None = None,
-        content_type: str | None = None,
-        timeout: float = UPDATE_S,
-    ) -> Written | None:
-        """See AsyncClient. The function runs in the caller's thread."""
-        tries = Tries(timeout)
-        while True:
-            found = self.get(key, consistency="strong")
-            if (value := function(found)) is None:
-                return None
-            try:
-                return self.put(
-                    key, value, if_match=found, fence=fence, ttl=ttl, content_type=content_type, consistency="strong"
-                )
-            except VersionMismatch as error:
-                tries.lost(error)
-
+    count = _without_await(AsyncClient.count)
+    delete_prefix = _without_await(AsyncClient.delete_prefix)
     batch = _without_await(AsyncClient.batch)
 
     list = _one_by_one(AsyncClient.pages)

@@ -22,9 +22,12 @@ from msgspec import Struct
 
 from kvstore.client import values
 from kvstore.errors import KvstoreError
+from kvstore.sessions import Versions
 
 Results = list[values.Value | values.Written | KvstoreError | None]
 """Of a batch: one for each operation, in order."""
+Part = tuple[int, str | None]
+"""How many keys, and behind which the next part begins; None after the last."""
 
 TIMEOUT_S = 5.0
 """One call's deadline, unless it says otherwise."""
@@ -41,6 +44,13 @@ class Terms(Struct, frozen=True):
     r: values.Count | None = None
     w: values.Count | None = None
     timeout_s: float | None = None
+    idempotency_key: str | None = None
+    """The caller's own name for a write."""
+    at_least: str | None = None
+    newer_than: str | None = None
+    """Versions, of a read: nothing older is shown; nothing is shown unless it is newer."""
+    session: Versions | None = None
+    """A store whose reads can fall behind keeps up with these, and adds what the call writes or sees."""
 
 
 class Store(Protocol):
@@ -67,6 +77,26 @@ class Store(Protocol):
 
     async def write(self, what: values.Put | values.Delete, terms: Terms) -> values.Written:
         """Puts or deletes; deleting what is not there succeeds."""
+        ...
+
+    async def exists(self, key: str, terms: Terms) -> bool:
+        """Whether it has a value, which is not fetched."""
+        ...
+
+    async def edit(self, what: values.Edit, terms: Terms) -> Any:
+        """Of Incr the sum, of Append a Written, of Touch True, of GetSet the Value that was there or None."""
+        ...
+
+    async def txn(self, compare: Sequence[values.Compare], steps: Sequence[values.Step], terms: Terms) -> list[Any]:
+        """All or nothing; each result is what read(), write() or edit() gives. Raises ConditionFailed, with its key."""
+        ...
+
+    async def count_part(self, prefix: str, after: str | None, terms: Terms) -> Part:
+        """Counts a page of the keys with this prefix."""
+        ...
+
+    async def delete_part(self, prefix: str, after: str | None, terms: Terms) -> Part:
+        """Deletes a page of the keys with this prefix."""
         ...
 
     async def page(self, prefix: str, after: str | None, limit: int, terms: Terms, *, with_values: bool) -> values.Page:

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 
 from kvstore.client.arguments import seconds_of
 from kvstore.client.values import Data, Value
-from kvstore.errors import VersionMismatch
+from kvstore.errors import OutcomeUnknown, VersionMismatch
 
 Change = Callable[[Value | None], Data | None]
 """Told what the key holds, None where that is nothing; returns what it is to hold. None leaves it as it is."""
@@ -30,3 +31,15 @@ class Tries:
             tried = "once" if self._count == 1 else f"{self._count} times"
             detail = f"Others wrote the key each time before this update could ({tried} in {self._timeout_s:g} s)"
             raise VersionMismatch(f"{detail}; nothing of it was written.", **error.fields) from error
+
+
+@contextmanager
+def as_one_of_several() -> Iterator[None]:
+    """Around a write that follows from a read: the same call again would be another write, so its key is of no use."""
+    try:
+        yield
+    except OutcomeUnknown as error:
+        if error.idempotency_key is None:
+            raise
+        detail = "No node said in time what became of the write, so it may be applied. Read before you repeat it."
+        raise OutcomeUnknown(detail, status=error.status, receipt=error.receipt) from error

@@ -1,4 +1,4 @@
-"""What a client is given and gives: values, receipts, locks as they stand, operations of a batch.
+"""What a client is given and gives: values, receipts, locks as they stand, operations of batches and transactions.
 
 All of it is frozen, compares by what it holds and can be handed to other threads and processes.
 """
@@ -187,7 +187,7 @@ Found = Versioned | None
 
 
 class Put(msgspec.Struct, frozen=True):
-    """Writes a value, in a batch."""
+    """Writes a value, in a batch or a transaction."""
 
     key: str
     value: Data
@@ -196,22 +196,83 @@ class Put(msgspec.Struct, frozen=True):
     fence: Fence | Fencing | None = None
     ttl: float | None = None
     content_type: str | None = None
+    keep_ttl: bool = False
+    """Not in a batch."""
 
 
 class Get(msgspec.Struct, frozen=True):
-    """Reads a key, in a batch."""
+    """Reads a key, in a batch or a transaction."""
 
     key: str
     fence: Fence | Fencing | None = None
 
 
 class Delete(msgspec.Struct, frozen=True):
-    """Deletes a key, in a batch."""
+    """Deletes a key, in a batch or a transaction."""
 
     key: str
     if_match: Found | str | msgspec.UnsetType = msgspec.UNSET
     fence: Fence | Fencing | None = None
 
 
+class Incr(msgspec.Struct, frozen=True):
+    """Adds to a counter, in a transaction."""
+
+    key: str
+    by: int = 1
+    min: int | None = None
+    max: int | None = None
+    ttl: float | None = None
+    if_match: Found | str | msgspec.UnsetType = msgspec.UNSET
+    fence: Fence | Fencing | None = None
+
+
+class Append(msgspec.Struct, frozen=True):
+    """Puts bytes behind a value, in a transaction."""
+
+    key: str
+    value: Data
+    ttl: float | None = None
+    content_type: str | None = None
+    if_match: Found | str | msgspec.UnsetType = msgspec.UNSET
+    fence: Fence | Fencing | None = None
+
+
+class Touch(msgspec.Struct, frozen=True):
+    """Gives a value a new time to live, in a transaction; None is for ever."""
+
+    key: str
+    ttl: float | None
+    if_match: Found | str | msgspec.UnsetType = msgspec.UNSET
+    fence: Fence | Fencing | None = None
+
+
+class GetSet(msgspec.Struct, frozen=True):
+    """Writes a value and tells the one that it replaces, in a transaction."""
+
+    key: str
+    value: Data
+    ttl: float | None = None
+    content_type: str | None = None
+    keep_ttl: bool = False
+    if_match: Found | str | msgspec.UnsetType = msgspec.UNSET
+    fence: Fence | Fencing | None = None
+
+
+class Compare(msgspec.Struct, frozen=True):
+    """What must hold of a key for a transaction to be applied: one of the three."""
+
+    key: str
+    version: Found | str | msgspec.UnsetType = msgspec.UNSET
+    """What get() returned, None too; or a version."""
+    exists: bool | None = None
+    value: Data | None = None
+
+
 Operation = Put | Get | Delete
+"""Of a batch."""
+Edit = Incr | Append | Touch | GetSet
+"""A change that depends on the value."""
+Step = Operation | Edit
+"""Of a transaction."""
 LockInfos = list[LockInfo]

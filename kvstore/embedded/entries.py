@@ -32,7 +32,7 @@ from kvstore.cluster.requests import (
     WriteRequest,
 )
 from kvstore.errors import KvstoreError, TooLarge
-from kvstore.storage.ballot import parse_version, unix_ms_of, version_text
+from kvstore.storage.ballot import NONE, parse_version, unix_ms_of, version_text
 from kvstore.storage.engine import CommitFailed, DiskFull, StorageError
 from kvstore.storage.shared_file.errors import EntryDamaged, FileBusy, FileUnusable
 from kvstore.storage.shared_file.transaction import Reading, Writing
@@ -63,23 +63,21 @@ def step_of(operation: values.Operation, level: Level) -> WriteRequest | ReadReq
     """The operation as the cluster's own functions take it, checked. Raises BadRequest."""
     key, value, content_type, ttl_ms = checks.key(operation.key.encode()), None, "", 0
     if isinstance(operation, values.Get):
-        return ReadRequest(key, level, _N, 0.0, _fence_of(operation.fence, level, "read"))
+        return ReadRequest(key, level, _N, 0.0, fence_of(operation.fence, level, "read"))
     if isinstance(operation, values.Put):
         value = bytes_of(operation.value)
         checks.value_size(len(value), limits.VALUE_BYTES_MAX)
         content_type = checks.content_type(operation.content_type or limits.DEFAULT_CONTENT_TYPE)
         ttl_ms = 0 if operation.ttl is None else checks.ttl_ms(operation.ttl * 1000)
-    condition = checks.condition(_condition_of(operation.if_match), level)
-    fence = _fence_of(operation.fence, level, "written")
+    condition = checks.condition(condition_of(operation.if_match), level)
+    fence = fence_of(operation.fence, level, "written")
     return WriteRequest(key, value, content_type, level, _N, 0.0, condition, ttl_ms, fence)
 
 
 def steps_of(operations: Sequence[values.Operation], level: Level) -> list[Step]:
     """Those of a batch, each checked for itself. Raises TooLarge where there is too much of them."""
     checks.operations(len(operations))
-    size = sum(len(bytes_of(one.value)) for one in operations if isinstance(one, values.Put))
-    if size > (limit := limits.BATCH_BYTES_MAX):
-        raise TooLarge(f"A batch has {limit:,} bytes of values at most, not {size:,}; nothing was done.", limit=limit)
+    check_size(operations)
     steps: list[Step] = []
     for operation in operations:
         try:
@@ -89,20 +87,36 @@ def steps_of(operations: Sequence[values.Operation], level: Level) -> list[Step]
     return steps
 
 
-def _condition_of(if_match: object) -> Condition:
+def check_size(operations: Sequence[values.Step]) -> None:
+    """Of a batch or a transaction. Raises TooLarge."""
+    size = sum(
+        len(bytes_of(one.value)) for one in operations if isinstance(one, values.Put | values.Append | values.GetSet)
+    )
+    if size > (limit := limits.BATCH_BYTES_MAX):
+        raise TooLarge(f"A call has {limit:,} bytes of values at most, not {size:,}; nothing was done.", limit=limit)
+
+
+def condition_of(if_match: object) -> Condition:
+    """Of an operation. Raises BadRequest."""
     if if_match is UNSET:
         return ALWAYS
     if if_match is None:
         return Condition(ConditionKind.IF_ABSENT)
     if if_match == "*":
         return Condition(ConditionKind.IF_EXISTS)
+    return Condition(ConditionKind.IF_VERSION, version_of("if_match", str(if_match)))
+
+
+def version_of(name: str, said: str | None) -> int:
+    """NONE where none is said. Raises BadRequest."""
     try:
-        return Condition(ConditionKind.IF_VERSION, parse_version(str(if_match)))
+        return NONE if said is None else parse_version(said)
     except ValueError as fault:
-        raise checks.bad("if_match", f"{fault}; give the version as it came, or *") from None
+        raise checks.bad(name, f"{fault}; give the version as it came") from None
 
 
-def _fence_of(fence: values.Fence | values.Fencing | None, level: Level, done: str) -> Fence | None:
+def fence_of(fence: values.Fence | values.Fencing | None, level: Level, done: str) -> Fence | None:
+    """Of an operation. done: what it would have, read or written. Raises BadRequest."""
     if not isinstance(fence, values.Fence):
         return None
     return checks.fence(fence.lock.encode(), fence.fence, level, done)
@@ -126,9 +140,7 @@ def carry_out(file: Reading, steps: Sequence[Step], now_ms: int) -> Results:
     Raises Expired where the file is only read, and a value is to be deleted.
     """
     if isinstance(file, Writing):
-        for key in file.expired(now_ms, SWEEP_MAX):
-            with suppress(EntryDamaged):  # whoever asks for it will be told
-                settle(file, [key], now_ms)
+        sweep(file, now_ms)
     results: Results = []
     left = limit = limits.BATCH_BYTES_MAX
     for step in steps:
@@ -154,7 +166,7 @@ def _result(file: Reading, step: Step, now_ms: int) -> values.Value | values.Wri
 
 def _write(file: Writing, change: WriteRequest, now_ms: int) -> values.Written | KvstoreError:
     """Applies the change, or tells why not; the transaction is to be committed either way. Raises EntryDamaged."""
-    if change.fence is not None and (refusal := _never_granted(file, change.key, change.fence, "written")) is not None:
+    if change.fence is not None and (refusal := never_granted(file, change.key, change.fence, "written")) is not None:
         return refusal
     base = file.header(change.key)
     if base is not None and base.is_expired(now_ms):
@@ -168,12 +180,12 @@ def _write(file: Writing, change: WriteRequest, now_ms: int) -> values.Written |
         return refusal_of(put.conflict(base, ()), "written", change.condition)
     file.put(change.key, record)
     level = change.level
-    return values.Written(change.key.decode(), version_text(version), str(level), 1, 1, _receipt_of(level))
+    return values.Written(change.key.decode(), version_text(version), str(level), 1, 1, receipt_of(level))
 
 
 def _read(file: Reading, look: ReadRequest, now_ms: int) -> values.Value | KvstoreError | None:
     """The value, None where there is none, or why the key does not take the fence. Raises Expired, EntryDamaged."""
-    if look.fence is not None and (refusal := _never_granted(file, look.key, look.fence, "read")) is not None:
+    if look.fence is not None and (refusal := never_granted(file, look.key, look.fence, "read")) is not None:
         return refusal
     if isinstance(file, Writing):
         settle(file, [look.key], now_ms)
@@ -191,11 +203,11 @@ def _read(file: Reading, look: ReadRequest, now_ms: int) -> values.Value | Kvsto
     if record is None or record.value is None:
         return None
     age_s = None if look.level is Level.STRONG else max(0, now_ms - unix_ms_of(record.origin)) / 1000
-    version, left_s, receipt = version_text(record.origin), expires_in_s(record, now_ms), _receipt_of(look.level, age_s)
+    version, left_s, receipt = version_text(record.origin), expires_in_s(record, now_ms), receipt_of(look.level, age_s)
     return values.Value(look.key.decode(), record.value, version, record.content_type, left_s, receipt)
 
 
-def _never_granted(file: Reading, key: bytes, fence: Fence, done: str) -> KvstoreError | None:
+def never_granted(file: Reading, key: bytes, fence: Fence, done: str) -> KvstoreError | None:
     """Why the fence is none; one that is too low for the key is called so, whether it was granted or made up."""
     lock = decode(file.register(lock_key(fence.lock)).value)
     if lock.may_have_granted(fence.number):
@@ -207,9 +219,16 @@ def _never_granted(file: Reading, key: bytes, fence: Fence, done: str) -> Kvstor
     return refusal_of(BadFence(lock.fence), done)
 
 
-def _receipt_of(level: Level, age_s: float | None = None) -> values.Receipt:
+def receipt_of(level: Level, age_s: float | None = None) -> values.Receipt:
     """The file is always there. age_s: of a weak or eventual read, since the version was written."""
     return values.Receipt(level=str(level), n=_N, needed=1, acks=1, age=age_s)
+
+
+def sweep(file: Writing, now_ms: int) -> None:
+    """Deletes a few values whose time is over."""
+    for key in file.expired(now_ms, SWEEP_MAX):
+        with suppress(EntryDamaged):  # whoever asks for it will be told
+            settle(file, [key], now_ms)
 
 
 def settle(file: Writing, keys: Iterable[bytes], now_ms: int) -> None:
@@ -241,6 +260,14 @@ def page(file: Reading, prefix: bytes, after: bytes | None, limit: int, with_val
         if not record.is_expired(now_ms)
     )
     return values.Page(entries, None if is_all else found[-1].key.decode())
+
+
+def delete_page(prefix: bytes, after: bytes | None, file: Writing, now_ms: int) -> list[int | str | None]:
+    """How many keys it had, and behind which the next begins. Raises EntryDamaged."""
+    found = page(file, prefix, after, limits.LIST_LIMIT_MAX, False, now_ms)
+    for entry in found.entries:
+        _result(file, step_of(values.Delete(entry.key), Level.STRONG), now_ms)
+    return [len(found.entries), found.next]
 
 
 def end_of(prefix: bytes) -> bytes | None:

@@ -15,7 +15,7 @@ import msgspec
 
 from kvstore import checks
 from kvstore.client import values
-from kvstore.client.store import TIMEOUT_S, Results, Terms
+from kvstore.client.store import TIMEOUT_S, Part, Results, Terms
 from kvstore.cluster.clock import Clock, SystemClock
 from kvstore.cluster.locks import lock_state, vote
 from kvstore.cluster.locks.lock import Lock
@@ -24,10 +24,12 @@ from kvstore.cluster.locks.register import MayBeChanged, RegisterError
 from kvstore.cluster.locks.vote import Vote, vote_key
 from kvstore.cluster.protocol.messages import KEY_BYTES_MAX
 from kvstore.cluster.requests import WriteRequest
-from kvstore.embedded import entries
+from kvstore.embedded import entries, repeats, transactions
 from kvstore.embedded.entries import Expired, storage_error
 from kvstore.embedded.file_register import Attempts, FileRegister, LeaseTimes, LockRegister, Wait, era_of_host
-from kvstore.errors import KvstoreError, LockHeld, OutcomeUnknown
+from kvstore.errors import KvstoreError, LockHeld, OutcomeUnknown, QuorumUnavailable
+from kvstore.limits import LIST_LIMIT_MAX
+from kvstore.storage.ballot import parse_version
 from kvstore.storage.engine import StorageError
 from kvstore.storage.shared_file.file import SharedFile
 from kvstore.storage.shared_file.rows import Cell
@@ -84,25 +86,65 @@ class FileStore:
 
     async def read(self, what: values.Get, terms: Terms) -> values.Value | None:
         """The value; None where there is none."""
+        least, known = (
+            entries.version_of("at_least", terms.at_least),
+            entries.version_of("newer_than", terms.newer_than),
+        )
         (found,) = await self._carried_out([entries.step_of(what, entries.level_of(terms))], terms)
         if isinstance(found, KvstoreError):
             raise found
         assert not isinstance(found, values.Written)
-        return found
+        if found is not None and parse_version(found.version) < least:
+            raise QuorumUnavailable(
+                f"The file has nothing as new as version {terms.at_least} of the key: is it another's?"
+            )
+        return found if found is not None and parse_version(found.version) > known else None
+
+    async def exists(self, key: str, terms: Terms) -> bool:
+        """Whether it has a value."""
+        return await self.read(values.Get(key), terms) is not None
 
     async def write(self, what: values.Put | values.Delete, terms: Terms) -> values.Written:
         """Puts or deletes."""
-        (written,) = await self._carried_out([entries.step_of(what, entries.level_of(terms))], terms)
+        if isinstance(what, values.Put) and what.keep_ttl:
+            (written,) = await self.txn([], [what], terms)
+        else:
+            (written,) = await self._carried_out([entries.step_of(what, entries.level_of(terms))], terms)
         if isinstance(written, KvstoreError):
             raise written
         assert isinstance(written, values.Written)
         return written
 
+    async def edit(self, what: values.Edit, terms: Terms) -> Any:
+        """A transaction of one step."""
+        return (await self.txn([], [what], terms))[0]
+
+    async def txn(self, compare: Sequence[values.Compare], steps: Sequence[values.Step], terms: Terms) -> list[Any]:
+        """All or nothing."""
+        checks.require_strong("change that depends on the value", entries.level_of(terms), "written")
+        planned = transactions.plan(compare, steps)
+        is_read = not any(one.edit.writes for one in planned)
+        results = await self._once(planned, partial(transactions.carry_out, planned), terms, is_read=is_read)
+        if results and isinstance(results[0], KvstoreError):
+            raise results[0]
+        return results
+
+    async def count_part(self, prefix: str, after: str | None, terms: Terms) -> Part:
+        """Counts a page."""
+        page = await self.page(prefix, after, LIST_LIMIT_MAX, terms, with_values=False)
+        return len(page.entries), page.next
+
+    async def delete_part(self, prefix: str, after: str | None, terms: Terms) -> Part:
+        """Deletes a page, within one transaction."""
+        entries.level_of(terms)
+        bounds = _bounds(prefix, after)
+        deleted, following = await self._once(bounds, partial(entries.delete_page, *bounds), terms)
+        return deleted, following
+
     async def page(self, prefix: str, after: str | None, limit: int, terms: Terms, *, with_values: bool) -> values.Page:
         """A part of the keys with this prefix."""
         entries.level_of(terms)
-        first = checks.text("prefix", prefix.encode(), KEY_BYTES_MAX, bytes_min=0)
-        behind = checks.text("after", after.encode(), KEY_BYTES_MAX) if after else None
+        first, behind = _bounds(prefix, after)
         count, now_ms = checks.limit(limit), self._clock.wall_ms()
         return await self._settled(
             lambda file: entries.page(file, first, behind, count, with_values, now_ms), terms.timeout_s
@@ -117,7 +159,15 @@ class FileStore:
         if not any(map(entries.may_change, steps)):
             return await self._settled(lambda file: entries.carry_out(file, steps, now_ms), terms.timeout_s)
         is_read = not any(isinstance(step, WriteRequest) for step in steps)
-        return await self._write(lambda file: entries.carry_out(file, steps, now_ms), terms.timeout_s, is_read=is_read)
+        return await self._once(
+            steps, lambda file, at_ms: entries.carry_out(file, steps, at_ms), terms, is_read=is_read
+        )
+
+    async def _once(self, asked: object, work: repeats.Work, terms: Terms, *, is_read: bool = False) -> list[Any]:
+        """Writes, unless that was done under the call's idempotency key."""
+        if terms.idempotency_key is not None:
+            work = partial(repeats.once, terms.idempotency_key, asked, work)
+        return await self._write(lambda file: work(file, self._clock.wall_ms()), terms.timeout_s, is_read=is_read)
 
     # -- locks -----------------------------------------------------------------------------------------------------
 
@@ -252,6 +302,11 @@ class FileStore:
 
     def _deadline(self, timeout_s: float | None) -> float:
         return self.timeout_s if timeout_s is None else timeout_s
+
+
+def _bounds(prefix: str, after: str | None) -> tuple[bytes, bytes | None]:
+    first = checks.text("prefix", prefix.encode(), KEY_BYTES_MAX, bytes_min=0)
+    return first, checks.text("after", after.encode(), KEY_BYTES_MAX) if after else None
 
 
 def _decision(name: str, decision: vote.Decision, is_new: bool) -> values.Decision:

@@ -1,12 +1,12 @@
 """What a request is about, and which node spares the others work. Pure.
 
     strong put or delete, a read under a fence,      the key's primary, which proposes all changes of the key: any
-    a vote, a step of a lock                         other node hands it on, at some sixth more work for all of them
+    an edit, a vote, a step of a lock                other node hands it on, at some sixth more work for all of them
     weak or eventual put or delete, any other read   a replica, where not every node is one: any other node holds
                                                      nothing of the key, and has to ask
     acquiring a lock with a wait                     nobody in particular: the line is kept by the primary, and who
                                                      waits at another node keeps the place when that one dies
-    listing, batch                                   nobody in particular: a listing asks all nodes anyway, and what a
+    listing, batch, transaction                      nobody in particular: a listing asks all nodes anyway, and what a
                                                      batch hands on travels together: splitting it gains nothing
 
 All of it is read off the request itself, so whoever can send one can have it routed.
@@ -21,10 +21,11 @@ from urllib.parse import unquote, unquote_to_bytes
 from kvstore.cluster.levels import Level
 from kvstore.cluster.locks.lock_state import lock_key
 from kvstore.cluster.locks.vote import vote_key
-from kvstore.paths import ELECTIONS, KEYS, LOCKS, VOTES
+from kvstore.paths import APPEND, ELECTIONS, GETSET, INCR, KEYS, LOCKS, TOUCH, VOTES
 
 _READS = frozenset({"GET", "HEAD"})
 _REGISTERS = ((LOCKS, lock_key), (VOTES, vote_key), (ELECTIONS, lock_key))
+_EDITS = (INCR, APPEND, TOUCH, GETSET)
 
 
 class Destination(NamedTuple):
@@ -50,6 +51,8 @@ def route_of(
         to_primary = "KV-Fence" in headers if is_read else query.get("consistency", Level.STRONG) == Level.STRONG
         raw = path[len(KEYS) :]
         return Destination(unquote_to_bytes(raw) if "%" in raw else raw.encode(), to_primary)
+    if path.startswith(_EDITS):
+        return Destination(unquote_to_bytes(path.split("/", 3)[3]), True)
     for prefix, register_of in _REGISTERS:
         if path.startswith(prefix):
             return Destination(register_of(unquote(path[len(prefix) :])), method not in _READS)

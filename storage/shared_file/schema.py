@@ -3,8 +3,8 @@
 `entries` has the columns of a record, but for what only replicas need: the version is ballot and origin in one. A row
 without a value remembers the fences of a key that was deleted; a deleted key without fences has no row.
 
-`registers` are the cells of locks and votes. `beside` is what goes with a value without being part of it: when leases
-were seen, and who waits. Both are opaque here.
+`registers` are the cells of locks, of votes, and of results that are kept under an idempotency key. `beside` is what
+goes with a value without being part of it: when leases were seen, and who waits. Both are opaque here.
 
 `file` is one row: the highest version that was ever given, so that versions grow over restarts and deletions.
 """
@@ -82,6 +82,7 @@ EXPIRED = """SELECT key FROM entries INDEXED BY entries_that_expire
 
 SELECT_REGISTER = "SELECT key, checksum, beside, value FROM registers WHERE key = ?"
 PUT_REGISTER = upsert("registers", ("key", "checksum", "beside", "value"), ("checksum", "beside", "value"))
+DROP_REGISTER = "DELETE FROM registers WHERE key = ?"
 SCAN_REGISTERS = "SELECT key, checksum, beside, value FROM registers WHERE key >= ? AND key < ? ORDER BY key LIMIT ?"
 
 INSERT_FILE = "INSERT INTO file (only_row, last_version, checksum) VALUES (1, ?, ?)"

@@ -112,6 +112,11 @@ class Writing(Reading):
         self.is_dirty = True
         self._connection.execute(schema.PUT_REGISTER, register_row(key, cell))
 
+    def drop_register(self, key: bytes) -> None:
+        """Forgets the register."""
+        self.is_dirty = True
+        self._connection.execute(schema.DROP_REGISTER, (key,))
+
     def finish(self) -> None:
         """Called before the commit."""
         if self._last_version is not None:

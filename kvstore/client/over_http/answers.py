@@ -1,4 +1,4 @@
-"""From a node's answers to values, and from values to what a node takes. Pure functions."""
+"""From a node's answers to values."""
 
 from __future__ import annotations
 
@@ -6,68 +6,37 @@ import base64
 import re
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from datetime import datetime
 from typing import Any, TypeVar
-from urllib.parse import quote
 
 import msgspec
 from yarl import URL
 
 from kvstore import errors
-from kvstore.client.arguments import bytes_of
 from kvstore.client.over_http.connections import NodeAnswer, hints
-from kvstore.client.values import Decision, Fence, Get, LockInfo, Operation, Page, Put, Receipt, Value, Written
-from kvstore.durations import duration_text, seconds_of
+from kvstore.client.values import (
+    Decision,
+    Get,
+    GetSet,
+    Incr,
+    LockInfo,
+    Operation,
+    Page,
+    Receipt,
+    Step,
+    Touch,
+    Value,
+    Written,
+)
+from kvstore.cluster.clock import SystemClock
+from kvstore.durations import seconds_of
 from kvstore.errors import KIND_OF_CODE, KvstoreError, NotApplied, OutcomeUnknown, ReadFailed
-from kvstore.paths import value_members
 
 Result = TypeVar("Result")
 Reader = Callable[[NodeAnswer], Result]
 """Makes of an answer what it says."""
 
 _MEMBER = re.compile(r'([a-z]+)=(?:"([^"]*)"|([^,\s]+))')
-
-
-# -- what a node takes ---------------------------------------------------------------------------------------------
-
-
-def fence_text(fence: Fence) -> str:
-    """As the header KV-Fence and a batch have it."""
-    return f"{quote(fence.lock, safe='')}={fence.fence}"
-
-
-def conditions(operation: Operation) -> dict[str, str]:
-    """What it depends on, as headers."""
-    headers = {}
-    if not isinstance(operation, Get):
-        if isinstance(operation.if_match, str):
-            headers["If-Match"] = operation.if_match if operation.if_match == "*" else f'"{operation.if_match}"'
-        elif operation.if_match is None:
-            headers["If-None-Match"] = "*"
-    if isinstance(operation.fence, Fence):
-        headers["KV-Fence"] = fence_text(operation.fence)
-    return headers
-
-
-def operation_json(operation: Operation) -> dict[str, Any]:
-    """An operation as a batch has it."""
-    told: dict[str, Any] = {"op": type(operation).__name__.lower(), "key": operation.key}
-    if isinstance(operation, Put):
-        told |= value_members(bytes_of(operation.value))
-        if operation.ttl is not None:
-            told["ttl"] = duration_text(operation.ttl)
-        if operation.content_type is not None:
-            told["content_type"] = operation.content_type
-    if not isinstance(operation, Get):
-        if isinstance(operation.if_match, str):
-            told["if_match"] = operation.if_match
-        elif operation.if_match is None:
-            told["create"] = True
-    if isinstance(operation.fence, Fence):
-        told["fence"] = fence_text(operation.fence)
-    return told
-
-
-# -- what a node says ----------------------------------------------------------------------------------------------
 
 
 def receipt_of(headers: Mapping[str, str]) -> Receipt | None:
@@ -98,11 +67,13 @@ def receipt_text(receipt: Receipt) -> str:
     return ", ".join(f"{name}={value}" for name, value in members.items() if value is not None)
 
 
-def value_of(key: str, answer: NodeAnswer) -> Value:
-    """A key's value as GET answers it."""
+def value_of(key: str, answer: NodeAnswer) -> Value | None:
+    """A key's value as GET answers it; None where the answer leaves it out, as it was asked to."""
     headers = answer.headers
     if "KV-Receipt" not in headers:  # a web server may well have a page of that name, and an ETag for it
         raise KeyError("KV-Receipt")
+    if answer.status == 304:
+        return None
     return Value(
         key,
         answer.body,
@@ -151,6 +122,37 @@ def result_of(operation: Operation, result: Mapping[str, Any], receipt: Receipt 
         return Value(operation.key, value, result["version"], result["content_type"], result.get("expires_in"), receipt)
     receipt = receipt or Receipt()
     return Written(operation.key, result["version"], receipt.level or "", result["acks"], receipt.n or 0, receipt)
+
+
+def edited(step: Step, result: Mapping[str, Any], receipt: Receipt | None) -> Value | Written | int | None:
+    """What became of an edit, or of a step of a transaction."""
+    version = result["version"]
+    match step:
+        case Get():
+            return None if version is None else _value_found(step.key, result, receipt)
+        case GetSet():
+            return None if result["old"] is None else _value_found(step.key, result["old"], receipt)
+        case Incr():
+            return msgspec.convert(result["value"], int)
+        case Touch():
+            return True
+    receipt = receipt or Receipt()
+    return Written(step.key, version, "strong", receipt.acks or 0, receipt.n or 0, receipt)
+
+
+def _value_found(key: str, found: Mapping[str, Any], receipt: Receipt | None) -> Value:
+    """Its expiry is told as a moment, so what is left of it goes by this machine's clock."""
+    left_s = None
+    if "expires_at" in found:
+        left_ms = datetime.fromisoformat(found["expires_at"]).timestamp() * 1000 - SystemClock().wall_ms()
+        left_s = max(0, left_ms) // 100 / 10
+    return Value(key, _value_in(found) or b"", found["version"], found["content_type"], left_s, receipt)
+
+
+def part_of(counted: str, answer: NodeAnswer) -> tuple[int, str | None]:
+    """How many keys were counted or deleted, by the member of this name, and where to go on."""
+    body = answer.json()
+    return msgspec.convert(body[counted], int), body.get("next")
 
 
 def page_of(answer: NodeAnswer) -> Page:
@@ -218,6 +220,8 @@ def error_of_fields(status: int, fields: Mapping[str, Any], headers: Mapping[str
     wait = headers.get("Retry-After", "")
     if wait.isascii() and wait.isdigit():  # else it is a date
         more["retry_after"] = float(wait)
+    if "KV-Deleted" in headers:
+        more["version"] = headers["KV-Deleted"]
     kind = _kind(status, code, str(fields.get("outcome", "")), is_read)
     return kind(detail, code=code, status=status, receipt=receipt_of(headers), **more)
 

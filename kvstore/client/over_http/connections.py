@@ -23,7 +23,7 @@ from types import MappingProxyType
 from typing import TYPE_CHECKING, Any
 
 import aiohttp
-import orjson
+import msgspec
 from yarl import URL
 
 from kvstore.addresses import parse_endpoints, without_user
@@ -74,7 +74,10 @@ class NodeAnswer:
 
     def json(self) -> Any:
         """The body as JSON. Raises ValueError when it is none."""
-        return orjson.loads(self.body)
+        try:
+            return msgspec.json.decode(self.body)  # orjson would round a counter beyond 64 bits
+        except (msgspec.DecodeError, RecursionError) as fault:
+            raise ValueError(str(fault)) from None
 
 
 class Connections:

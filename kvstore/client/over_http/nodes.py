@@ -13,6 +13,10 @@ Any node answers for any key. Which try may follow a failed one depends on what 
                                                for a lock once its node may not be there any more. Any other write
                                                waits for as long as the node shows that it is there
 
+A write that bears an Idempotency-Key is applied once however often it is sent, so it is sent again, too. Once a try
+of it may have been applied, only a verdict ends the doubt: success, or a condition that failed. Where a node can't take
+a key that the caller did not ask for, the write goes there without, and is one like any other.
+
 So where there are several nodes, a write goes to one that has just given a sign of life (signs_of_life.py), and has
 not said with it that it stops. Which node is the first to be asked is all that routing (kvstore/routing) has a say in.
 
@@ -38,6 +42,7 @@ from kvstore.client.over_http.signs_of_life import QUIET_S, SignsOfLife
 from kvstore.client.store import TIMEOUT_S
 from kvstore.durations import duration_text
 from kvstore.errors import (
+    ConditionFailed,
     KvstoreError,
     NoNodeReachable,
     NotAllowed,
@@ -67,6 +72,10 @@ IN_LINE_S = 1.0
 """A wait for a lock that breaks off sooner is no sign that anybody keeps a line for us."""
 LEFT_S_MIN = 0.005
 """With less time no try is begun: its answer could not be here in time."""
+KEYED_TRY_S_MIN = 1.0
+"""The time of a write that bears a key is not split any further: a try that is cut short only makes doubt."""
+PLAIN_S = 2.0
+"""So long a node that refused an optional key is sent none with writes of that kind: its reason may pass."""
 LOOK_TIMEOUT_S = 5.0
 MISDIRECTED = 421
 """Whoever listens there is not who was meant, and has done nothing (RFC 9110, 15.5.20): so a node's peer port says."""
@@ -108,6 +117,9 @@ class Request:
     """A refusal that, after a lost answer, says that the lost one was applied: ask() raises AppliedBefore then."""
     unknown_if: type[KvstoreError] | None = None
     """A refusal that, after a lost answer, may be due to the lost one: ask() raises OutcomeUnknown then."""
+    idempotency_key: str | None = None
+    is_key_optional: bool = False
+    """The key is random, and nobody asked for it."""
 
     @property
     def is_read(self) -> bool:
@@ -144,6 +156,8 @@ class Nodes:
         self._preferred = 0
         self.stopping: set[str] = set()
         """The endpoints whose last answer said so: their connections may close under a request."""
+        self.plain_until_s: dict[tuple[str, str, str | None], float] = {}
+        """By endpoint, method and level: see PLAIN_S."""
 
     async def __aenter__(self) -> Nodes:
         self.open()
@@ -284,6 +298,8 @@ class _Tries:
         """Why, by endpoint."""
         self._error: KvstoreError | None = None
         self._was_lost = False
+        self._key: str | None = None
+        """The idempotency key that the try bears. Once one was lost, all are sent as that was."""
         self._route = nodes.route_of(request)
 
     async def run(self) -> NodeAnswer:
@@ -337,7 +353,11 @@ class _Tries:
 
         silence: done once a wait for a lock had better be begun elsewhere, too.
         """
-        began_s = self._now_s()
+        request, began_s = self._request, self._now_s()
+        kind = endpoint, request.method, request.query.get("consistency")
+        if not self._was_lost:
+            is_plain = request.is_key_optional and began_s < self._nodes.plain_until_s.get(kind, 0.0)
+            self._key = None if is_plain else request.idempotency_key
         try:
             answer = await self._exchange(endpoint, silence)
             self._nodes.answered(answer)
@@ -345,7 +365,7 @@ class _Tries:
                 return answer
             if answer.status == MISDIRECTED:
                 raise NoNodeReachable(str(fields_of(answer)["detail"]).removesuffix("."), is_lasting=True)
-            error = error_of_fields(answer.status, fields_of(answer), answer.headers, self._request.is_read)
+            error = error_of_fields(answer.status, fields_of(answer), answer.headers, request.is_read)
         except KvstoreError as raised:
             error = raised
             self._unanswered[endpoint] = error.detail
@@ -354,8 +374,12 @@ class _Tries:
             if not self._was_lost:
                 raise
             raise OutcomeUnknown(
-                "The client was closed before it heard what became of this; it may be applied."
+                "The client was closed before it heard what became of this; it may be applied.",
+                idempotency_key=self._key,
             ) from closed
+        if self._key and request.is_key_optional and not self._was_lost and _refuses_key(error):
+            self._nodes.plain_until_s[kind] = self._now_s() + PLAIN_S
+            return None
         self._judge(endpoint, error)
         waited_s = self._now_s() - began_s
         if waited_s > self._timeout_s or (isinstance(error, OutcomeUnknown) and waited_s > IN_LINE_S):
@@ -364,9 +388,7 @@ class _Tries:
 
     async def _exchange(self, endpoint: str, silence: asyncio.Future[NodeAnswer | None] | None) -> NodeAnswer:
         """One try at one node, for as long as it is there where others may be asked. Raises what Connections do."""
-        request, life = self._request, self._nodes.life
-        # A node that does not come to an end must not use up the time of what may be asked elsewhere.
-        end_s = (self._now_s() + self.end_s) / 2 if request.may_repeat and not request.wait_s else self.end_s
+        request, life, end_s = self._request, self._nodes.life, self._end_of_try_s()
         if request.is_read or len(self._nodes.endpoints) == 1:
             return await self._send(endpoint, end_s)
         if (why := await life.why_silent(endpoint)) is not None:
@@ -379,28 +401,42 @@ class _Tries:
         except TimeoutError as error:
             raise OutcomeUnknown("it gave no sign of life any more") from error
 
+    def _end_of_try_s(self) -> float:
+        """A node that does not come to an end must not use up the time of what may be asked elsewhere."""
+        half_s = (self.end_s - self._now_s()) / 2
+        is_split = half_s >= KEYED_TRY_S_MIN if self._key else self._request.may_repeat and not self._request.wait_s
+        return self.end_s - half_s if is_split else self.end_s
+
     async def _send(self, endpoint: str, end_s: float) -> NodeAnswer:
         request, left_s = self._request, end_s - self._now_s()
         if left_s <= 0:
             raise NoNodeReachable("no time was left to ask it")
-        query = dict(request.query)
+        query, headers = dict(request.query), request.headers
+        if self._key:
+            query["idempotency"] = "auto" if request.is_key_optional else "required"
+            headers = {**headers, "Idempotency-Key": self._key}
         if request.ttl_s is not None:  # in coarse steps: nodes remember the queries that they have parsed
-            spent_s = int((self._now_s() - self._began_s) * 10) / 10
+            spent_s = 0 if self._key else int((self._now_s() - self._began_s) * 10) / 10  # a key names one request
             query["ttl"] = duration_text(max(request.ttl_s - spent_s, min(request.ttl_s, TTL_S_MIN)))
         if request.is_timed:
             query["timeout"] = _node_timeout(min(left_s, self._timeout_s))
         target = f"{request.path}?{urlencode(query, quote_via=quote)}" if query else request.path
         wait_left_s = max(left_s - self._timeout_s, min(request.wait_s, 0.0))
         body = request.body if isinstance(request.body, bytes) else request.body(wait_left_s)
-        return await self._connections.ask(endpoint, request.method, target, left_s, headers=request.headers, body=body)
+        return await self._connections.ask(endpoint, request.method, target, left_s, headers=headers, body=body)
 
     def _judge(self, endpoint: str, error: KvstoreError) -> None:
         """Notes when that node may be asked again. Raises what ends the request."""
         request = self._request
         may_go_on = isinstance(error, Unavailable | NoNodeReachable | ReadFailed)
         if isinstance(error, OutcomeUnknown):
-            self._was_lost, may_go_on = True, request.may_repeat
-        if not may_go_on:
+            self._was_lost, may_go_on = True, request.may_repeat or self._key is not None
+        if self._is_in_doubt:
+            if isinstance(error, ConditionFailed):
+                raise error
+            if not may_go_on and not _refuses_key(error):
+                raise self._still_unknown(error) from error
+        elif not may_go_on:
             if self._was_lost and request.done_if is not None and isinstance(error, request.done_if):
                 raise AppliedBefore from error
             if self._was_lost and isinstance(error, (NotAllowed, request.unknown_if or ())):
@@ -413,8 +449,23 @@ class _Tries:
         self._failures[endpoint] += 1
         pause_s = min(FIRST_PAUSE_S * 2.0 ** self._failures[endpoint], LONGEST_PAUSE_S)
         pause_s = max(pause_s * self._nodes.random.uniform(0.5, 1.0), error.fields.get("retry_after", 0.0))
-        is_hopeless = not self._nodes.is_patient or "is_lasting" in error.fields
+        is_hopeless = not (self._nodes.is_patient or self._is_in_doubt) or "is_lasting" in error.fields
         self._not_before_s[endpoint] = math.inf if is_hopeless else self._now_s() + pause_s
+
+    @property
+    def _is_in_doubt(self) -> bool:
+        """Whether it may be applied, and asking again would tell."""
+        return self._was_lost and self._key is not None
+
+    def _still_unknown(self, last: KvstoreError) -> OutcomeUnknown:
+        why = self._tried() if last.status is None else f"the last answer was {last.status} {last.code}"
+        detail = (
+            f"It was sent and no node said what became of it, so it may be applied: {why}. To find out, send the same "
+            f"again within ten minutes, with the idempotency key {self._key}"
+        )
+        fields = {**last.fields, "outcome": "unknown", "idempotency_key": self._key}
+        status = last.status if isinstance(last, OutcomeUnknown) else None
+        return OutcomeUnknown(detail, status=status, receipt=last.receipt, **fields)
 
     async def _pause(self, pause_s: float) -> None:
         if pause_s + LEFT_S_MIN > self._patience_s():
@@ -431,6 +482,8 @@ class _Tries:
     def _given_up(self) -> KvstoreError:
         if self._error is None:
             return NotApplied(f"No time was left to ask a node; {self._timeout_s:g} s is too short.")
+        if self._is_in_doubt:
+            return self._still_unknown(self._error)
         error = self._in_words(self._error)
         if not self._was_lost or isinstance(error, OutcomeUnknown):
             return error
@@ -443,8 +496,14 @@ class _Tries:
         """The error itself where a node said it, else with all that is known of those that were tried."""
         if error.status is not None:
             return error
-        tried = "; ".join(f"{endpoint}: {why}" for endpoint, why in self._unanswered.items())
-        return type(error)(_IN_WORDS[type(error)].format(tried), tried=dict(self._unanswered))
+        return type(error)(_IN_WORDS[type(error)].format(self._tried()), tried=dict(self._unanswered))
+
+    def _tried(self) -> str:
+        return "; ".join(f"{endpoint}: {why}" for endpoint, why in self._unanswered.items())
+
+
+def _refuses_key(error: KvstoreError) -> bool:
+    return error.code == "bad-parameter" and error.fields.get("parameter") == "idempotency"
 
 
 def _settle(silence: asyncio.Future[NodeAnswer | None]) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -17,21 +17,35 @@ from msgspec import convert
 
 from kvstore.addresses import parse_endpoints
 from kvstore.client import values
-from kvstore.client.arguments import bytes_of
 from kvstore.client.credentials import NOBODY, Credentials
-from kvstore.client.over_http import answers
+from kvstore.client.over_http import answers, sessions
 from kvstore.client.over_http.answers import Reader, Result, error_of_fields
 from kvstore.client.over_http.connections import NodeAnswer
 from kvstore.client.over_http.nodes import AppliedBefore, Nodes, Request
-from kvstore.client.store import CALLER, TIMEOUT_S, Results, Terms
+from kvstore.client.over_http.requests import (
+    JSON,
+    key_header,
+    keyed,
+    operation_json,
+    query_of,
+    request_of,
+    transaction_of,
+)
+from kvstore.client.store import CALLER, TIMEOUT_S, Part, Results, Terms
 from kvstore.durations import duration_text
-from kvstore.errors import BadRequest, ConditionFailed, LockLost, VersionMismatch
-from kvstore.limits import DEFAULT_CONTENT_TYPE
-from kvstore.paths import BATCH, HELD_LOCKS, LISTING, key_path
+from kvstore.errors import (
+    BadRequest,
+    KvstoreError,
+    LockLost,
+    OutcomeUnknown,
+    ReadFailed,
+    VersionMismatch,
+)
+from kvstore.limits import LIST_LIMIT_MAX
+from kvstore.paths import BATCH, COUNT, HELD_LOCKS, LISTING
 
 LOCKS_PAGE = "1000"
 """The most that a node lists at once."""
-_JSON = {"Content-Type": "application/json"}
 
 
 class HttpStore:
@@ -45,21 +59,29 @@ class HttpStore:
         timeout_s: float = TIMEOUT_S,
         source: random.Random | None = None,
         routing: bool = True,
+        idempotent: bool = True,
         may_repeat: bool = False,
     ) -> None:
-        """routing: see connect(). may_repeat: whether it does no harm when a write of a key is applied twice.
+        """routing, idempotent: see connect(). may_repeat: whether a write of a key does no harm when applied twice.
 
         Raises what Nodes do.
         """
         self._endpoints, self._credentials = parse_endpoints(endpoints, credentials.scheme), credentials
         self._nodes = Nodes(self._endpoints, credentials, routing=routing, source=source)
         self.timeout_s, self._routing, self._may_repeat = timeout_s, routing, may_repeat
+        self._idempotent = idempotent and not may_repeat
         self._turns: WeakKeyDictionary[object, tuple[str, int]] = WeakKeyDictionary()
         """By caller: the key at which another wrote before him, and what he was told for his next try there."""
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Pickles as what it was made of, for a process that is given it: connections are each process's own."""
-        made_so = partial(HttpStore, timeout_s=self.timeout_s, routing=self._routing, may_repeat=self._may_repeat)
+        made_so = partial(
+            HttpStore,
+            timeout_s=self.timeout_s,
+            routing=self._routing,
+            idempotent=self._idempotent,
+            may_repeat=self._may_repeat,
+        )
         return made_so, (self._endpoints, self._credentials)
 
     async def open(self) -> None:
@@ -74,33 +96,73 @@ class HttpStore:
 
     async def read(self, what: values.Get, terms: Terms) -> values.Value | None:
         """The value; None where there is none."""
-        request = request_of(what, _query(terms))
-        return await self._found(request, terms.timeout_s, lambda answer: answers.value_of(what.key, answer))
+        return await _found(
+            self._about([what.key], request_of(what, terms), terms, partial(answers.value_of, what.key))
+        )
+
+    async def exists(self, key: str, terms: Terms) -> bool:
+        """By a GET that leaves the value out: the refusal of a HEAD would not say why."""
+        request = replace(request_of(values.Get(key), terms), headers={"If-None-Match": "*"})
+        return bool(await _found(self._about([key], request, terms, lambda answer: answer.headers["KV-Receipt"])))
 
     async def write(self, what: values.Put | values.Delete, terms: Terms) -> values.Written:
         """Puts or deletes."""
-        request = request_of(what, _query(terms), may_repeat=self._may_repeat)
+        return await self._changed(what, terms, answers.written_of)
+
+    async def edit(self, what: values.Edit, terms: Terms) -> Any:
+        """One that depends on the value."""
+        return await self._changed(
+            what, terms, lambda answer: answers.edited(what, answer.json(), answers.receipt_of(answer.headers))
+        )
+
+    async def _changed(self, what: values.Step, terms: Terms, reader: Reader[Result]) -> Result:
+        request = keyed(request_of(what, terms, may_repeat=self._may_repeat), terms, by_itself=self._idempotent)
         if "If-Match" not in request.headers:
-            return await self._answered(request, terms.timeout_s, answers.written_of)
+            return await self._about([what.key], request, terms, reader)
         caller = CALLER.get() or asyncio.current_task()
         key, turn = self._turns.pop(caller, ("", 0))
         request = replace(request, headers={**request.headers, "KV-Turn": str(turn if key == what.key else 0)})
         try:
-            return await self._answered(request, terms.timeout_s, answers.written_of)
+            return await self._about([what.key], request, terms, reader)
         except VersionMismatch as error:
             self._turns[caller] = what.key, error.fields.get("turn", 0)
             raise
 
+    async def txn(self, compare: Sequence[values.Compare], steps: Sequence[values.Step], terms: Terms) -> list[Any]:
+        """All or nothing."""
+        request = transaction_of(compare, steps, terms)
+        only_reads, keys = request.may_repeat, [one.key for one in compare] + [step.key for step in steps]
+        request = keyed(request, terms, by_itself=self._idempotent and not only_reads)
+        try:
+            return await self._about(keys, request, terms, partial(_results_of_txn, steps))
+        except OutcomeUnknown as error:
+            if only_reads:
+                raise ReadFailed("No node gave an answer to the transaction. Reading again is safe.") from error
+            raise
+
+    async def count_part(self, prefix: str, after: str | None, terms: Terms) -> Part:
+        """Counts a page."""
+        request = Request("GET", COUNT, query_of(terms, prefix=prefix or None, after=after, limit=LIST_LIMIT_MAX))
+        return await self._answered(request, terms.timeout_s, partial(answers.part_of, "count"))
+
+    async def delete_part(self, prefix: str, after: str | None, terms: Terms) -> Part:
+        """Deletes a page. It is sent once: a lost try could still delete what is written after the call has ended."""
+        query = query_of(
+            terms, prefix=prefix or None, all=None if prefix else "true", after=after, limit=LIST_LIMIT_MAX
+        )
+        request = Request("DELETE", LISTING, query, key_header(terms))
+        return await self._answered(request, terms.timeout_s, partial(answers.part_of, "deleted"))
+
     async def page(self, prefix: str, after: str | None, limit: int, terms: Terms, *, with_values: bool) -> values.Page:
         """A part of the keys with this prefix."""
-        query = _query(terms, prefix=prefix or None, values="true" if with_values else None, after=after, limit=limit)
+        query = query_of(terms, prefix=prefix or None, values="true" if with_values else None, after=after, limit=limit)
         return await self._answered(Request("GET", LISTING, query), terms.timeout_s, answers.page_of)
 
     async def batch(self, operations: Sequence[values.Operation], terms: Terms) -> Results:
         """One result for each, in order."""
         only_reads = all(isinstance(operation, values.Get) for operation in operations)
-        body = orjson.dumps({"operations": [answers.operation_json(operation) for operation in operations]})
-        request = Request("POST", BATCH, _query(terms), _JSON, body, may_repeat=only_reads)
+        body = orjson.dumps({"operations": [operation_json(operation) for operation in operations]})
+        request = Request("POST", BATCH, query_of(terms), JSON | key_header(terms), body, may_repeat=only_reads)
         return await self._answered(
             request, terms.timeout_s, lambda answer: _results_of(operations, answer), only_reads
         )
@@ -122,14 +184,14 @@ class HttpStore:
         def body(wait_left_s: float) -> bytes:
             return orjson.dumps({**asked, "wait": duration_text(wait_left_s)})
 
-        request = Request("POST", _path("locks", name), {}, _JSON, body, may_repeat=wait_s > 0, wait_s=wait_s)
+        request = Request("POST", _path("locks", name), {}, JSON, body, may_repeat=wait_s > 0, wait_s=wait_s)
         told = {"name": name, "ttl": ttl_s}
         return await self._answered(request, timeout_s, lambda answer: convert({**answer.json(), **told}, values.Lease))
 
     async def renew(self, name: str, token: str, *, timeout_s: float | None) -> None:
         """Begins the lease anew."""
         body = orjson.dumps({"token": token})
-        request = Request("PUT", _path("locks", name), {}, _JSON, body, may_repeat=True)
+        request = Request("PUT", _path("locks", name), {}, JSON, body, may_repeat=True)
         await self._answered(request, timeout_s, lambda answer: convert(answer.json()["fence"], int))
 
     async def release(self, name: str, token: str, *, timeout_s: float | None) -> None:
@@ -142,14 +204,14 @@ class HttpStore:
     async def lock_info(self, name: str, *, timeout_s: float | None) -> values.LockInfo | None:
         """The lock as it stands; None where nobody holds it."""
         request = Request("GET", _path("locks", name))
-        return await self._found(request, timeout_s, lambda answer: answers.lock_info_of(answer.json()))
+        return await _found(self._answered(request, timeout_s, lambda answer: answers.lock_info_of(answer.json())))
 
     async def locks(self, prefix: str, *, timeout_s: float | None) -> list[values.LockInfo]:
         """All locks with this prefix that somebody holds."""
         found: list[values.LockInfo] = []
         after: str | None = None
         while True:
-            query = _query(Terms(), prefix=prefix or None, after=after, limit=LOCKS_PAGE)
+            query = query_of(Terms(), prefix=prefix or None, after=after, limit=LOCKS_PAGE)
             infos, after = await self._answered(Request("GET", HELD_LOCKS, query), timeout_s, answers.lock_infos_of)
             found += infos
             if after is None:
@@ -160,12 +222,12 @@ class HttpStore:
     async def propose(self, name: str, candidate: str, value: Any, *, timeout_s: float | None) -> values.Decision:
         """Decides the vote if nobody has. Proposing the same again after a lost answer does no harm."""
         body = orjson.dumps({"candidate": candidate, "value": value})
-        request = Request("POST", _path("votes", name), {}, _JSON, body, may_repeat=True)
+        request = Request("POST", _path("votes", name), {}, JSON, body, may_repeat=True)
         return await self._answered(request, timeout_s, answers.decision_of)
 
     async def decision(self, name: str, *, timeout_s: float | None) -> values.Decision | None:
         """What the vote decided; None while nothing is."""
-        return await self._found(Request("GET", _path("votes", name)), timeout_s, answers.decision_of)
+        return await _found(self._answered(Request("GET", _path("votes", name)), timeout_s, answers.decision_of))
 
     async def _answered(
         self, request: Request, timeout_s: float | None, reader: Reader[Result], is_read: bool = False
@@ -174,28 +236,30 @@ class HttpStore:
         answer = await self._nodes.ask(request, self.timeout_s if timeout_s is None else timeout_s)
         return answers.read(answer, reader, is_read=is_read or request.is_read)
 
-    async def _found(self, request: Request, timeout_s: float | None, reader: Reader[Result]) -> Result | None:
-        """The same of what may not be there; None then."""
+    async def _about(self, keys: Sequence[str], request: Request, terms: Terms, reader: Reader[Result]) -> Result:
+        """The same of what may belong to a session."""
+        if (session := terms.session) is None:
+            return await self._answered(request, terms.timeout_s, reader)
+
+        def noting(answer: NodeAnswer) -> Result:
+            sessions.note_answer(session, keys, answer)
+            return reader(answer)
+
         try:
-            return await self._answered(request, timeout_s, reader)
-        except BadRequest as error:
-            if error.code in ("not-found", "not-held"):
-                return None
+            return await self._answered(sessions.within(session, request, keys), terms.timeout_s, noting)
+        except KvstoreError as error:
+            sessions.note_refusal(session, keys, error)
             raise
 
 
-def request_of(operation: values.Operation, query: Mapping[str, str], *, may_repeat: bool = False) -> Request:
-    """What reads or writes one key."""
-    path, headers = key_path(operation.key), answers.conditions(operation)
-    if isinstance(operation, values.Get):
-        return Request("GET", path, query, headers)
-    # Over one version it is made once at most, however often it is sent: that version is gone for good then.
-    may_repeat = may_repeat or (isinstance(operation.if_match, str) and operation.if_match != "*")
-    if isinstance(operation, values.Delete):
-        return Request("DELETE", path, query, headers, may_repeat=may_repeat, unknown_if=ConditionFailed)
-    headers["Content-Type"] = operation.content_type or DEFAULT_CONTENT_TYPE
-    body, ttl_s = bytes_of(operation.value), operation.ttl
-    return Request("PUT", path, query, headers, body, may_repeat, ttl_s=ttl_s, unknown_if=ConditionFailed)
+async def _found(answered: Awaitable[Result]) -> Result | None:
+    """Of what may not be there; None then."""
+    try:
+        return await answered
+    except BadRequest as error:
+        if error.code in ("not-found", "not-held"):
+            return None
+        raise
 
 
 def _results_of(operations: Sequence[values.Operation], answer: NodeAnswer) -> Results:
@@ -212,10 +276,10 @@ def _results_of(operations: Sequence[values.Operation], answer: NodeAnswer) -> R
     return results
 
 
+def _results_of_txn(steps: Sequence[values.Step], answer: NodeAnswer) -> list[Any]:
+    receipt = answers.receipt_of(answer.headers)
+    return [answers.edited(step, result, receipt) for step, result in zip(steps, answer.json()["results"], strict=True)]
+
+
 def _path(kind: str, name: str) -> str:
     return f"/v1/{kind}/{quote(name, safe='/')}"
-
-
-def _query(terms: Terms, **more: str | int | None) -> dict[str, str]:
-    told = {**more, "consistency": terms.consistency, "r": terms.r, "w": terms.w}
-    return {name: str(value) for name, value in told.items() if value is not None}

@@ -48,9 +48,9 @@ PASSING = [UNAVAILABLE, problem(429, "overloaded"), problem(507, "disk-full"), S
 
 @pytest.mark.parametrize("write", WRITES)
 @pytest.mark.parametrize("deed", DEEDS_AFTER_SENDING, ids=name_of)
-async def test_a_write_that_may_be_applied_is_never_sent_again(write: str, deed: Deed) -> None:
+async def test_a_write_without_a_key_that_may_be_applied_is_never_sent_again(write: str, deed: Deed) -> None:
     first, second = Node(deed), Node(WRITTEN)
-    async with nodes(first, second) as urls, kvstore.connect(urls, timeout=SHORT_S) as client:
+    async with nodes(first, second) as urls, kvstore.connect(urls, timeout=SHORT_S, idempotent=False) as client:
         with pytest.raises(kvstore.OutcomeUnknown) as caught:
             await WRITES[write](client)
         assert (len(first.heard), len(second.heard)) == (1, 0)
@@ -245,7 +245,7 @@ async def test_a_read_without_an_answer_says_so(deed: Deed, error: type[KvstoreE
 )
 async def test_other_refusals_are_the_answer(told: Says, error: type[KvstoreError]) -> None:
     first, second = Node(told), Node(WRITTEN)
-    async with nodes(first, second) as urls, kvstore.connect(urls) as client:
+    async with nodes(first, second) as urls, kvstore.connect(urls, idempotent=False) as client:
         with pytest.raises(KvstoreError) as caught:
             await client.put("k", "v")
         assert (len(first.heard), len(second.heard)) == (1, 0)

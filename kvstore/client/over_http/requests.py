@@ -1,0 +1,133 @@
+"""From operations on keys to what a node takes."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Any
+from urllib.parse import quote
+
+import msgspec
+
+from kvstore import paths
+from kvstore.client.arguments import bytes_of
+from kvstore.client.over_http.nodes import Request
+from kvstore.client.store import Terms
+from kvstore.client.values import Append, Compare, Delete, Fence, Get, GetSet, Incr, Put, Step, Touch
+from kvstore.durations import duration_text
+from kvstore.errors import ConditionFailed
+from kvstore.limits import DEFAULT_CONTENT_TYPE
+from kvstore.paths import value_members
+
+JSON = {"Content-Type": "application/json"}
+_ROUTES = {
+    Get: ("GET", paths.KEYS),
+    Put: ("PUT", paths.KEYS),
+    Delete: ("DELETE", paths.KEYS),
+    Incr: ("POST", paths.INCR),
+    Append: ("POST", paths.APPEND),
+    Touch: ("POST", paths.TOUCH),
+    GetSet: ("POST", paths.GETSET),
+}
+
+
+def query_of(terms: Terms, **more: str | int | None) -> dict[str, str]:
+    """The parameters that were chosen."""
+    told = {**more, "consistency": terms.consistency, "r": terms.r, "w": terms.w}
+    told |= {"at-least": terms.at_least, "newer-than": terms.newer_than}
+    return {name: str(value) for name, value in told.items() if value is not None}
+
+
+def request_of(step: Step, terms: Terms, *, may_repeat: bool = False) -> Request:
+    """What reads or writes one key."""
+    method, before = _ROUTES[type(step)]
+    path, query, headers, body = before + quote(step.key, safe="/"), query_of(terms), _conditions(step), b""
+    if isinstance(step, Get):
+        return Request(method, path, query, headers)
+    query |= {name.replace("_", "-"): str(value).lower() for name, value in _particulars(step).items()}
+    if isinstance(step, Put | Append | GetSet):
+        headers["Content-Type"], body = step.content_type or DEFAULT_CONTENT_TYPE, bytes_of(step.value)
+    # Over one version it is made once at most, however often it is sent: that version is gone for good then.
+    may_repeat = may_repeat or (isinstance(step.if_match, str) and step.if_match != "*")
+    ttl_s = None if isinstance(step, Delete) else step.ttl
+    return Request(method, path, query, headers, body, may_repeat, ttl_s=ttl_s, unknown_if=ConditionFailed)
+
+
+def transaction_of(compare: Sequence[Compare], steps: Sequence[Step], terms: Terms) -> Request:
+    """One that only reads may be repeated."""
+    said = {"compare": [*map(_comparison_json, compare)], "operations": [*map(operation_json, steps)]}
+    only_reads = all(isinstance(step, Get) for step in steps)
+    return Request("POST", paths.TXN, query_of(terms), JSON, msgspec.json.encode(said), only_reads)
+
+
+def keyed(request: Request, terms: Terms, *, by_itself: bool = True) -> Request:
+    """The write with the caller's idempotency key. by_itself: else with a random one, if it may be strong."""
+    if terms.idempotency_key is not None:
+        return replace(request, idempotency_key=terms.idempotency_key)
+    if by_itself and terms.consistency in (None, "strong"):
+        return replace(request, idempotency_key=secrets.token_hex(16), is_key_optional=True)
+    return request
+
+
+def key_header(terms: Terms) -> dict[str, str]:
+    """The caller's idempotency key, for what is not atomic. That is sent once: an older node would ignore the key."""
+    return {} if terms.idempotency_key is None else {"Idempotency-Key": terms.idempotency_key}
+
+
+def fence_text(fence: Fence) -> str:
+    """As the header KV-Fence and a batch have it."""
+    return f"{quote(fence.lock, safe='')}={fence.fence}"
+
+
+def _conditions(operation: Step) -> dict[str, str]:
+    """What it depends on, as headers."""
+    headers = {}
+    if not isinstance(operation, Get):
+        if isinstance(operation.if_match, str):
+            headers["If-Match"] = operation.if_match if operation.if_match == "*" else f'"{operation.if_match}"'
+        elif operation.if_match is None:
+            headers["If-None-Match"] = "*"
+    if isinstance(operation.fence, Fence):
+        headers["KV-Fence"] = fence_text(operation.fence)
+    return headers
+
+
+def operation_json(operation: Step) -> dict[str, Any]:
+    """An operation as batches and transactions have it."""
+    told: dict[str, Any] = {"op": type(operation).__name__.lower(), "key": operation.key, **_particulars(operation)}
+    if not isinstance(operation, Get | Delete) and operation.ttl is not None:
+        told["ttl"] = duration_text(operation.ttl)
+    if isinstance(operation, Put | Append | GetSet):
+        told |= value_members(bytes_of(operation.value))
+        if operation.content_type is not None:
+            told["content_type"] = operation.content_type
+    if not isinstance(operation, Get):
+        if isinstance(operation.if_match, str):
+            told["if_match"] = operation.if_match
+        elif operation.if_match is None:
+            told["create"] = True
+    if isinstance(operation.fence, Fence):
+        told["fence"] = fence_text(operation.fence)
+    return told
+
+
+def _particulars(step: Step) -> dict[str, int | str]:
+    """What only some kinds have, by its name in JSON."""
+    match step:
+        case Incr(by=by, min=least, max=most):
+            return {name: number for name, number in (("by", by), ("min", least), ("max", most)) if number is not None}
+        case Touch(ttl=None):
+            return {"ttl": "never"}
+        case Put(keep_ttl=True) | GetSet(keep_ttl=True):
+            return {"keep_ttl": True}
+    return {}
+
+
+def _comparison_json(comparison: Compare) -> dict[str, Any]:
+    if comparison.value is not None:
+        return {"key": comparison.key, **value_members(bytes_of(comparison.value))}
+    return {
+        "key": comparison.key,
+        **({"exists": True} if comparison.version == "*" else {"version": comparison.version}),
+    }

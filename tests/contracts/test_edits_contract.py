@@ -1,0 +1,204 @@
+"""Edits, transactions, idempotency keys and sessions: a file and a cluster of real nodes give the same."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+import pytest
+
+import kvstore
+from kvstore import Append, Client, Compare, Delete, Fence, Get, GetSet, Incr, Put, Touch
+from kvstore.limits import VALUE_BYTES_MAX
+from tests.cluster.harness import ClusterHarness, wait_until
+
+_numbers = itertools.count()
+
+
+@pytest.fixture(scope="module", params=["file", pytest.param("nodes", marks=pytest.mark.cluster)])
+def db(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Client]:
+    folder = tmp_path_factory.mktemp("edits")
+    if request.param == "file":
+        with kvstore.open(folder / "app.db", timeout=30) as client:
+            yield client
+    else:
+        with ClusterHarness(folder) as cluster, kvstore.connect(cluster.endpoints, timeout=30) as client:
+            yield client
+
+
+@pytest.fixture
+def key() -> str:
+    """The test's own, and the prefix of its others."""
+    return f"ä {next(_numbers)}/"
+
+
+def held(db: Client | kvstore.Session, key: str, **how: Any) -> kvstore.Value:
+    found = db.get(key, **how)
+    assert found is not None
+    return found
+
+
+def test_counters(db: Client, key: str) -> None:
+    large = 10**30 + 1
+    assert [db.incr(key), db.incr(key, -1, min=0), db.incr(key, large)] == [1, 0, large]
+    with pytest.raises(kvstore.OutOfRange) as refusal:
+        db.incr(key, max=0)
+    assert refusal.value.value == large
+    assert db.txn([Incr(key, -large)]) == [0]
+    with ThreadPoolExecutor(4) as threads:
+        assert sorted(threads.map(db.incr, [key] * 12)) == [*range(1, 13)]
+    db.put(key, "many")
+    with pytest.raises(kvstore.NotANumber):
+        db.incr(key)
+
+
+def test_append_getset_and_exists(db: Client, key: str) -> None:
+    assert not db.exists(key)
+    assert db.getset(key, "", content_type="text/plain") is None
+    assert db.exists(key)
+    written = db.append(key, b"\xff")
+    with pytest.raises(kvstore.TooLarge):
+        db.append(key, bytes(VALUE_BYTES_MAX))
+    old = db.getset(key, "new", if_match=written)
+    assert old is not None
+    assert (old.value, old.version, old.content_type) == (b"\xff", written.version, "text/plain")
+    with pytest.raises(kvstore.VersionMismatch):
+        db.append(key, "late", if_match=None)
+
+
+def test_times_to_live(db: Client, key: str) -> None:
+    assert db.touch(key, 10) is False
+    db.incr(key, ttl=1_000)
+    db.incr(key, ttl=5_000)
+    db.put(key, "7", keep_ttl=True)
+    assert 500 < db.txn([Get(key)])[0].expires_in <= 1_000
+    assert db.touch(key, None) is True
+    assert held(db, key).expires_in is None
+    db.touch(key, 0.1)
+    wait_until(lambda: db.txn([Get(key)]) == [None], "the value to expire")
+    assert db.incr(key) == 1
+
+
+def test_reads_by_version(db: Client, key: str) -> None:
+    first, second = db.put(key, "1"), db.put(key, "2", consistency="weak")
+    assert held(db, key, at_least=second, newer_than=first.version, consistency="weak").text == "2"
+    assert db.get(key, newer_than=second) is None
+
+
+def test_prefixes(db: Client, key: str) -> None:
+    db.batch([Put(f"{key}a/{number}", "") for number in range(1_000)])
+    db.batch([Put(f"{key}a/last", ""), Put(f"{key}b", "")])
+    told: list[int] = []
+    assert db.count(key, progress=told.append) == 1_002
+    assert db.delete_prefix(f"{key}a/", progress=told.append, idempotency_key="sweep") == 1_001
+    assert (told[0], told[-1], told.count(1_000)) == (1_000, 1_001, 2)
+    db.put(f"{key}a/new", "")
+    assert db.delete_prefix(f"{key}a/", idempotency_key="sweep") == 1_001
+    assert db.count(key) == 2
+
+
+def test_each_step_of_a_transaction_sees_those_before_it(db: Client, key: str) -> None:
+    other = db.put(key + "other", "x")
+    compare = [Compare(key, exists=False), Compare(key, None), Compare(other.key, other), Compare(other.key, value="x")]
+    nothing, _, _, total, touched, old, deleted = db.txn(
+        [Get(key), Put(key, "1"), Append(key, "0"), Incr(key, 5), Touch(key, None), GetSet(key, ""), Delete(other.key)],
+        compare,
+    )
+    assert (nothing, total, touched, old.text, deleted.key) == (None, 15, True, "15", other.key)
+    assert [entry.key for entry in db.list(key)] == [key]
+    assert db.txn([], [Compare(key, exists=True), Compare(key, value="")]) == []
+
+
+@pytest.mark.parametrize(
+    ("steps", "compare", "kind"),
+    [
+        ([], [Compare("absent", exists=True)], kvstore.VersionMismatch),
+        ([], [Compare("absent", value="")], kvstore.ValueMismatch),
+        ([Incr("absent", -1, min=0)], [], kvstore.OutOfRange),
+        ([Touch("absent", 1)], [], kvstore.NotFound),
+    ],
+)
+def test_a_transaction_that_fails_changes_nothing(db: Client, key: str, steps: Any, compare: Any, kind: Any) -> None:
+    with pytest.raises(kind) as refusal:
+        db.txn([Put(key, "x"), *steps], compare)
+    assert refusal.value.key == "absent"
+    assert not db.exists(key)
+
+
+def test_a_read_in_a_transaction_shuts_earlier_holders_out(db: Client, key: str) -> None:
+    with db.lock(key) as lock:
+        earlier = lock.fenced
+    with db.lock(key) as lock:
+        assert db.txn([Get(key, lock)]) == [None]
+    with pytest.raises(kvstore.Fenced):
+        db.incr(key, fence=earlier)
+
+
+WRITES: dict[str, Callable[..., object]] = {
+    "put": lambda db, key, **once: db.put(key, "2", ttl=600, **once).version,
+    "delete": lambda db, key, **once: db.delete(key, **once).version,
+    "incr": lambda db, key, **once: db.incr(key, 10**30, **once),
+    "getset": lambda db, key, **once: db.getset(key, "2", **once).value,
+    "compare_and_set": lambda db, key, **once: db.compare_and_set(key, "1", "2", **once).version,
+    "txn": lambda db, key, **once: db.txn([Incr(key), Touch(key, 600), Get(key + "none")], **once),
+    "batch": lambda db, key, **once: [*map(type, db.batch([Put(key, "2"), Put(key, "3", create=True)], **once))],
+}
+
+
+@pytest.mark.parametrize("name", WRITES)
+def test_the_same_call_again_changes_nothing_more(db: Client, key: str, name: str) -> None:
+    db.put(key, "1")
+    first = WRITES[name](db, key, idempotency_key=name)
+    since = db.put(key, "1")
+    assert WRITES[name](db, key, idempotency_key=name) == first
+    assert held(db, key).version == since.version
+    with pytest.raises(kvstore.BadRequest) as refusal:
+        WRITES[name](db, key + "other", idempotency_key=name)
+    assert refusal.value.code == "idempotency-key-reused"
+
+
+def test_a_failed_condition_is_told_again(db: Client, key: str) -> None:
+    for _ in range(2):
+        with pytest.raises(kvstore.OutOfRange) as refusal:
+            db.incr(key, -1, min=0, idempotency_key="too early")
+        assert refusal.value.value == 0
+        db.put(key, "5")
+
+
+def test_a_session_goes_on_by_its_header(db: Client, key: str) -> None:
+    session = db.session(consistency="weak")
+    assert session.txn([Incr(key)]) == [1]
+    assert session.incr(key) == 2
+    session.put(key, "mine")
+    later = db.session(session.header, consistency="eventual")
+    assert held(later, key).text == "mine"
+    later.delete(key)
+    assert not later.exists(key)
+
+
+NONSENSE: list[tuple[Callable[[Any], object], type[Exception]]] = [
+    (lambda db: db.incr("k", 1.5), TypeError),
+    (lambda db: db.incr("k", min=2, max=1), kvstore.BadRequest),
+    (lambda db: db.incr("k", idempotency_key=""), kvstore.BadRequest),
+    (lambda db: db.incr("k", fence=Fence("never", 5)), kvstore.BadFence),
+    (lambda db: db.touch("k", 0), kvstore.BadRequest),
+    (lambda db: db.exists(""), kvstore.BadRequest),
+    (lambda db: db.get("k", at_least="yesterday"), kvstore.BadRequest),
+    (lambda db: db.put("k", "v", keep_ttl=True, consistency="weak"), kvstore.NeedsStrong),
+    (lambda db: db.delete_prefix(""), kvstore.BadRequest),
+    (lambda db: db.batch([Incr("k")]), TypeError),
+    (lambda db: db.txn([]), kvstore.BadRequest),
+    (lambda db: db.txn([Compare("k", exists=True)]), TypeError),
+    (lambda db: db.txn([Incr("k")], [Compare("k")]), kvstore.BadRequest),
+    (lambda db: db.txn([Incr(f"k{number}") for number in range(101)]), kvstore.TooLarge),
+    (lambda db: db.session("a cookie"), kvstore.BadRequest),
+]
+
+
+def test_what_means_nothing_is_refused(db: Client) -> None:
+    for call, kind in NONSENSE:
+        with pytest.raises(kind):
+            call(db)
+    assert db.count("k") == 0
