@@ -74,6 +74,7 @@ from kvstore.cluster.protocol.repair_messages import (
     RepairPartition,
 )
 from kvstore.cluster.protocol.room import TOKENS_KEY
+from kvstore.cluster.protocol.watch_messages import AskExpiring, Follow
 from kvstore.cluster.repair.amnesia.recollection import Recollection
 from kvstore.cluster.repair.anti_entropy.loop import INTERVAL_S, AntiEntropy
 from kvstore.cluster.repair.disk_watch import RESERVE_BYTES, DiskWatch
@@ -87,6 +88,8 @@ from kvstore.cluster.requests import FencedReadOutcome, ReadRequest
 from kvstore.cluster.tasks import Tasks, settle, until
 from kvstore.cluster.transactions.transactions import Transactions
 from kvstore.cluster.wall_watch import WallWatch
+from kvstore.cluster.watching.asking import Asking
+from kvstore.cluster.watching.watches import Watches
 from kvstore.storage.engine import Engine
 from kvstore.storage.group_commit import GroupCommit
 from kvstore.storage.record import Record
@@ -236,6 +239,8 @@ class ClusterNode:
         self._pace, above_all = Pace(clock, move_bytes_per_s), partial(self.recollection.rounds.above_all, margin=False)
         self.mover = Mover(parts, self.register, self._pace, self.hints, self.merge_back, above_all)
         self.admin = Admin(parts, self.register, self.mover, self.learn)
+        self.watches = Watches(Asking(parts, self.coordinator.read), self.recollection.boot, purge_after_s)
+        self.replica.states.on_accepted = self.watches.log.add
 
     async def load(self) -> None:
         """Brings into memory what is on disk; to be awaited before anything is asked of this node. Commits must run."""
@@ -286,6 +291,7 @@ class ClusterNode:
         if topology.sets != before.sets or topology.leaving != before.leaving:
             self.hints.address_anew()
         self.register.entered()
+        self.watches.log.entered()
         self.mover.entered()
         self._heartbeats.beat_all()
 
@@ -369,7 +375,11 @@ class ClusterNode:
             self.replica.handle(request, respond, token)
 
     def _handle_rare(
-        self, request: UnderEpoch | OnTopology | AskRunning | MovingRequest, age_ms: int, respond: Respond, token: int
+        self,
+        request: UnderEpoch | OnTopology | AskRunning | Follow | AskExpiring | MovingRequest,
+        age_ms: int,
+        respond: Respond,
+        token: int,
     ) -> None:
         match request:
             case UnderEpoch(epoch, inner) if self._topology().serves(epoch):
@@ -380,6 +390,8 @@ class ClusterNode:
                 self.register.handle(request, respond, token)
             case AskRunning():
                 self.transactions.handle(request, respond, token)
+            case Follow() | AskExpiring():
+                self._tasks.spawn(self.watches.answer(request, respond, token), "answer a node with watchers")
             case Report():
                 self.mover.report(request, respond, token)
             case HandOver():

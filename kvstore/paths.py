@@ -9,12 +9,13 @@ KEYS, LOCKS, VOTES, ELECTIONS = "/v1/kv/", "/v1/locks/", "/v1/votes/", "/v1/elec
 INCR, APPEND, TOUCH, GETSET = "/v1/incr/", "/v1/append/", "/v1/touch/", "/v1/getset/"
 """What stands before a key or a name."""
 LISTING, HELD_LOCKS, BATCH, CLUSTER = "/v1/kv", "/v1/locks", "/v1/batch", "/v1/cluster"
-TXN, COUNT = "/v1/txn", "/v1/count"
+TXN, COUNT, WATCH = "/v1/txn", "/v1/count", "/v1/watch"
 PLACEMENT = "/v1/cluster/partitions"
 PLAN, COMMIT, PROGRESS = "/v1/cluster/plan", "/v1/cluster/commit", "/v1/cluster/progress"
 ABORT, RECOVER = "/v1/cluster/abort", "/v1/cluster/recover"
 TOKENS, WHOAMI = "/v1/tokens", "/v1/whoami"
 LIVE = "/livez"
+EVENT_STREAM = "text/event-stream"
 
 
 def key_path(key: str | bytes) -> str:

@@ -284,6 +284,14 @@ class Engine(Protocol):
         many, an estimate from the first of them.
         """
 
+    async def expiring(
+        self, prefix: bytes, after: bytes, from_ms: int, until_ms: int, limit: int
+    ) -> list[tuple[bytes, int]]:
+        """Keys with the prefix behind `after`, in byte order, whose values expire between these Unix times, and when.
+
+        Not verified: it says which keys are worth reading. Raises StorageError.
+        """
+
     async def purgeable(self, first: int, behind: int, ballot_max: int, expired_before_ms: int) -> list[bytes]:
         """The keys in that range of the key space whose rows say nothing any more once all up to `ballot_max` is past.
 

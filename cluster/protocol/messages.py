@@ -17,6 +17,7 @@ from kvstore.cluster.protocol.intents import TransactionStep
 from kvstore.cluster.protocol.lock_messages import LockReply, LockRequest
 from kvstore.cluster.protocol.moving_messages import MovingReply, MovingRequest
 from kvstore.cluster.protocol.repair_messages import Inventory, RaisePromise, RepairReply, RepairRequest
+from kvstore.cluster.protocol.watch_messages import AskExpiring, Expiring, Follow, Notes
 from kvstore.cluster.requests import Conflict, Overloaded, Unavailable, Unknown, Written
 from kvstore.storage.ballot import NONE, Ballot
 from kvstore.storage.engine import ScanEntry
@@ -323,6 +324,8 @@ Request = (
     | Scan
     | Heartbeat
     | AskRunning
+    | Follow
+    | AskExpiring
     | RepairRequest
     | LockRequest
     | UnderEpoch
@@ -344,6 +347,8 @@ Reply = (
     | Scanned
     | Alive
     | Running
+    | Notes
+    | Expiring
     | RepairReply
     | LockReply
     | MovingReply

@@ -42,6 +42,8 @@ class States:
         self.purging: dict[int, set[bytes]] = {}
         """Partition -> keys that changed since its purge began."""
         self._marks_ticket = 0
+        self.on_accepted: Callable[[bytes, Record | None, Record, int], None] = lambda *_: None
+        """Told of the key, the record that was there, the new one, and its ticket; not of what is learned anew."""
 
     def write(self, key: bytes, entry: Entry | None, before: Record | None, decision: Decision) -> int:
         """Puts what was decided into memory and into the next commit; the ticket of that. The hash tree follows the
@@ -55,6 +57,8 @@ class States:
         ticket = self.commits.put(key, state)
         digest = None if entry is None else entry.digest
         if state.record is not before:
+            if entry is not None and state.record is not None:
+                self.on_accepted(key, before, state.record, ticket)
             was = digest if digest is not None else digest_of_record(key, before)
             digest = digest_of_record(key, state.record)
             if digest != was:
@@ -83,7 +87,8 @@ class States:
         changes = []
         for key, entry, before, decision in changed:
             was, record = entry.digest, decision.state.record
-            if record is not before:
+            if record is not before and record is not None:
+                self.on_accepted(key, before, record, entry.ticket)
                 entry.digest = digest = digest_of_record(key, record)
                 changes.append((entry.place, digest_of_record(key, before) if was is None else was, digest))
         leaves = self.trees.exchange_all(changes)

@@ -20,6 +20,8 @@ from kvstore.cluster.protocol.repair_messages import PartitionRepaired
 from kvstore.cluster.requests import ListOutcome, ListRequest, ReadRequest, WriteOutcomes, WriteRequest
 from kvstore.cluster.tasks import settle
 from kvstore.cluster.transactions.outcomes import TransactionOutcome, TransactionRequest
+from kvstore.cluster.watching.events import Watcher
+from kvstore.cluster.watching.watches import Watch
 
 MemberState = Literal["self", "alive", "suspect", "down"]
 """How a node sees a member: itself, heard lately, not heard for a while, given up on for routing."""
@@ -87,6 +89,9 @@ class Backend(Protocol):
 
     async def list(self, request: ListRequest) -> ListOutcome:
         """One page of keys."""
+
+    async def watch(self, prefix: bytes, after: str, watcher: Watcher, timeout_s: float) -> Watch:
+        """See Watches.begin."""
 
     async def versions(self, key: bytes, timeout_s: float) -> Mapping[str, int | Unreachable | None]:
         """The version that each replica of the key holds, by member name; None where it holds no value.

@@ -157,6 +157,8 @@ class Connection(web.RequestHandler):
         """When something was answered last; None before the first."""
         self.quiet_timer: asyncio.TimerHandle | None = None
         self.slow_reader_timer: asyncio.TimerHandle | None = None
+        self.on_room: Callable[[], None] | None = None
+        """Of a stream: told when its client has read."""
 
     @property
     def is_busy(self) -> bool:
@@ -222,12 +224,28 @@ class Connection(web.RequestHandler):
         super().pause_writing()
         if self.wire is not None:
             self.listener.unread.add(self.wire)
-            self.slow_reader_timer = asyncio.get_running_loop().call_later(SLOW_READER_S, self.wire.abort)
+            patience_s = SLOW_READER_S if self.on_room is None else NEVER_S
+            self.slow_reader_timer = asyncio.get_running_loop().call_later(patience_s, self.wire.abort)
 
     def resume_writing(self) -> None:
         """The client has read nearly all."""
         super().resume_writing()
         self.has_read()
+        if self.on_room is not None:
+            self.on_room()
+
+    def become_stream(self, on_room: Callable[[], None]) -> None:
+        """It bears a watch, and then ends: it is counted apart, and its client may be slow."""
+        self.on_room = on_room
+        if self in self.listener.open:
+            del self.listener.open[self]
+            self.listener.streams.add(self)
+
+    def end_stream(self) -> None:
+        """Who does not read is not waited for."""
+        self.on_room = None
+        if self.wire is not None and self.transport is not None and self.wire.get_write_buffer_size():
+            self.wire.abort()
 
     def has_read(self) -> None:
         """No more than a little of the answers is left here, or nobody is there to read it."""
@@ -348,14 +366,16 @@ class Connection(web.RequestHandler):
 class HttpListener(web.Server):
     """Makes a Connection of every socket, up to a number; beyond it those that are idle make room."""
 
-    def __init__(self, answers: Dispatcher, connections_max: int) -> None:
+    def __init__(self, answers: Dispatcher, connections_max: int, sockets_max: int) -> None:
+        """sockets_max: of connections and streams together."""
         super().__init__(cast(Any, self._answer))
         self.answers = answers
-        self._connections_max = connections_max
+        self._connections_max, self._sockets_max = connections_max, sockets_max
         self.heads = KnownHeads()
         self.unread = Unread()
         self.open: dict[Connection, None] = {}
         """The connections, oldest first."""
+        self.streams: set[Connection] = set()
         self.opened = self.refused = 0
         """Connections that were ever opened; those that were closed to make room, or found none."""
         self._no_room_until_s = float("-inf")
@@ -371,7 +391,7 @@ class HttpListener(web.Server):
         newcomer = cast(Connection, handler)
         self.open[newcomer] = None
         self.opened += 1
-        if len(self.open) > self._connections_max:
+        if len(self.open) > min(self._connections_max, self._sockets_max - len(self.streams)):
             self.refused += 1
             one = self._dispensable(newcomer)
             del self.open[one]  # it ends in the loop's next turn, and others come in this one
@@ -380,6 +400,7 @@ class HttpListener(web.Server):
     def connection_lost(self, handler: web.RequestHandler, exc: BaseException | None = None) -> None:
         """A socket is closed."""
         self.open.pop(cast(Connection, handler), None)
+        self.streams.discard(cast(Connection, handler))
         if self._all_closed is not None and not self.open:
             self._all_closed.set()
         super().connection_lost(handler, exc)

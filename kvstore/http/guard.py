@@ -79,6 +79,12 @@ class Guard:
                 raise Problem("forbidden", f"Pages of {origin!a:.80} may not use this store; see --allowed-hosts.")
 
 
+def shared_with_origin(request: Head) -> str:
+    """The header lines by which a page that the guard has let in may read the answer, too (CORS)."""
+    origin = request.headers.get(hdrs.ORIGIN, "")
+    return f"Access-Control-Allow-Origin: {origin}\r\nVary: Origin\r\n" if origin and origin.isascii() else ""
+
+
 def in_origin_form(request: BaseRequest, own_scheme: str) -> BaseRequest:
     """The request with the path as its target, where it came with a whole URL; that one's host then is the one that is
     asked for. Raises Problem."""

@@ -50,6 +50,7 @@ from kvstore.http.conditions import (
     write_condition,
 )
 from kvstore.http.dispatch import Service, Visit
+from kvstore.http.guard import shared_with_origin
 from kvstore.limits import DEFAULT_CONTENT_TYPE
 from kvstore.paths import value_members
 from kvstore.storage.ballot import unix_ms_of, version_text
@@ -279,7 +280,7 @@ async def list_keys(visit: Visit) -> Answer:
     page: dict[str, list[Item] | str] = {"keys": [_item(entry, choice.values, now_ms) for _, entry in entries]}
     if following is not None:
         page["next"] = following.decode()
-    return json_answer(page, headers=f"KV-Receipt: {told}\r\n")
+    return json_answer(page, headers=f"KV-Receipt: {told}\r\n{shared_with_origin(visit.head)}")
 
 
 async def readable_page(visit: Visit, after: bytes, limit: int) -> tuple[Page[ScanEntry], str]:

@@ -100,6 +100,7 @@ class Overload:
         }
         """What is long for one is short for another."""
         self.waiters = Waiters(min(WAITERS_MAX, int(connections_max * WAITERS_SHARE)), self.locks)
+        self.beginning_watches = 0
         self.holding = Holding(opened)
         self.hot_keys = HotKeys()
         self.refused = Counter(slow=0, full=0, deadline=0, key=0)
@@ -109,8 +110,8 @@ class Overload:
         return self.lag.lag_s
 
     def at_work(self, in_flight: int) -> int:
-        """Of so many requests under way, those that don't only wait for a lock, or with their refusal."""
-        return in_flight - self.waiters.count - self.holding.held
+        """Of so many requests under way, those that don't only wait for a lock or a watch, or with their refusal."""
+        return in_flight - self.waiters.count - self.holding.held - self.beginning_watches
 
     def let_in(self, kind: str, in_flight: int, now_s: float) -> Admission | None:
         """Where to count one more request; None where it counts nowhere. in_flight: with it. Raises TooMuch."""

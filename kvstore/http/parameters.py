@@ -193,6 +193,7 @@ def parameter_set(level: Level) -> Mapping[str, Parameters]:
         "txn": Parameters("a transaction", write, Level.STRONG),
         "count": Parameters("a count", (*page, "consistency", "r", "timeout"), level, limit=0),
         "sweep": Parameters("a delete by prefix", (*page, "all", "consistency", "r", "w", "timeout"), level, limit=0),
+        "watch": Parameters("a watch", ("prefix", "values", "after", "timeout"), level),
         "batch": Parameters("a batch", ("consistency", "r", "w", "timeout"), level),
         "listing": Parameters("a listing", (*page, "values", "consistency", "r", "timeout"), level),
         "placement": Parameters("a key's placement", ("key", "versions", "timeout"), level, needed="key"),

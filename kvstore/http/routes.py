@@ -19,6 +19,7 @@ from kvstore.http.parameters import Parameters, decode_key, decode_name
 from kvstore.http.reference import Reference
 from kvstore.http.repeats import remembered
 from kvstore.http.txn import post_txn
+from kvstore.http.watch import Streams
 from kvstore.limits import BATCH_BYTES_MAX
 from kvstore.paths import (
     ABORT,
@@ -41,6 +42,7 @@ from kvstore.paths import (
     TOUCH,
     TXN,
     VOTES,
+    WATCH,
     WHOAMI,
 )
 
@@ -54,7 +56,7 @@ READ_WRITE, READ_WRITE_ALL = (Need(Right.WRITE, scope, Right.READ) for scope in 
 EACH, TOKEN, HEALTH, METRICS = (Need(None, scope) for scope in (For.EACH, For.NOTHING, For.HEALTH, For.METRICS))
 
 
-def routes(service: Service) -> Routes:
+def routes(service: Service, streams: Streams) -> Routes:
     """All that is served."""
     known, metrics = service.parameters, service.metrics
     kv, reference, nothing = KeyValue(service), Reference(service), known["none"]
@@ -108,6 +110,7 @@ def routes(service: Service) -> Routes:
                 "DELETE": Route(delete_all, READ_WRITE_ALL, "batch", known["sweep"], check=answerable),
             },
             COUNT: readable(Route(prefixes.count, READ_SOME, "page", known["count"], check=answerable)),
+            WATCH: readable(Route(streams.serve, READ_SOME, "watch", known["watch"], check=refuse_fence)),
             TXN: {"POST": Route(post_txn, EACH, "batch", known["txn"], check=sendable)},
             HELD_LOCKS: readable(Route(list_held, LOCK_SOME, "lock", known["locks"], check=answerable)),
             BATCH: {"POST": Route(batch, EACH, "batch", known["batch"], check=sendable)},

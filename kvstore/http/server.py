@@ -7,6 +7,7 @@ import contextlib
 import os
 import resource
 import socket
+import sys
 from collections.abc import Callable, Iterator, Mapping
 from typing import TYPE_CHECKING
 
@@ -30,6 +31,7 @@ from kvstore.http.guard import Guard, host_name
 from kvstore.http.overload import Overload
 from kvstore.http.parameters import parameter_set
 from kvstore.http.routes import routes
+from kvstore.http.watch import WATCHERS_MAX, Streams
 from kvstore.metrics import Metrics
 
 if TYPE_CHECKING:
@@ -40,6 +42,8 @@ BODY_S = 30.0
 FILES_KEPT_FREE = 192
 """Of what the process may open: for the database, peers, logs and the entrance, so that clients can't take the last
 one."""
+WATCHERS_SHARE = 0.9
+"""Of the rest, where that is little: others must get in, too."""
 KIND = ("kind",)
 """The label of what is told for each kind of request."""
 CLOSE_S = 1.0
@@ -56,11 +60,27 @@ HTTPS_ONLY = ask_elsewhere("A port for HTTPS", "This port speaks TLS, and nothin
 log = structlog.get_logger()
 
 
+def allow_files(connections: int) -> None:
+    """Raises this process's soft limit of open files to what connections and watchers need, as far as it may."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    wanted = connections + WATCHERS_MAX + FILES_KEPT_FREE
+    if soft != resource.RLIM_INFINITY and soft < wanted:
+        with contextlib.suppress(OSError, ValueError):
+            resource.setrlimit(
+                resource.RLIMIT_NOFILE, (wanted if hard == resource.RLIM_INFINITY else min(wanted, hard), hard)
+            )
+
+
+def sockets_max() -> int:
+    """How many this process may have for its clients."""
+    files, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    return sys.maxsize if files == resource.RLIM_INFINITY else max(1, files - FILES_KEPT_FREE)
+
+
 def connections_max(wanted: int) -> int:
     """As many connections as wanted, or as this process may open files for."""
-    files, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    possible = max(1, files - FILES_KEPT_FREE)
-    if files == resource.RLIM_INFINITY or wanted <= possible:
+    possible = sockets_max()
+    if wanted <= possible:
         return wanted
     log.warning("fewer connections than configured", wanted=wanted, possible=possible, raise_with="ulimit -n")
     return possible
@@ -107,8 +127,10 @@ class HttpServer:
         )
         own_hosts = [config.http.host, *(member.host for member in config.members)]
         guard = Guard(own_hosts, config.allowed_hosts, self._member_hosts, scheme)
-        self._dispatcher = Dispatcher(self.service, guard, routes(self.service), config.log_level == "debug")
-        self._listener = HttpListener(self._dispatcher, connections)
+        self._streams = Streams(int(WATCHERS_SHARE * sockets_max()))
+        self.routes = routes(self.service, self._streams)
+        self._dispatcher = Dispatcher(self.service, guard, self.routes, config.log_level == "debug")
+        self._listener = HttpListener(self._dispatcher, connections, sockets_max())
         self._entrance: Entrance | None = None
         self._tls: PortTls | None = None
 
@@ -138,6 +160,7 @@ class HttpServer:
         """Serves on until clients have gone elsewhere; each answer closes its connection. timeout_s: as for stop()."""
         if self._entrance is None:
             return
+        self._streams.stop()
         dispatcher = self._dispatcher
         dispatcher.draining, dispatcher.wanted_s = True, dispatcher.clock()
         end_s = dispatcher.clock() + min(timeout_s, max(NOTICE_S, NOTICE_SHARE * timeout_s))
@@ -156,6 +179,7 @@ class HttpServer:
         self._dispatcher.draining = True
         self.service.overload.waiters.is_stopping = True
         self.service.locks.stop_waiting()
+        self._streams.stop()
         self._listener.close_idle(but_newcomers=True)
         await entrance.close_behind_all(self._accept)
         await asyncio.sleep(NEWCOMER_STEP_S)  # who was accepted in this turn is a connection in one of the next
@@ -204,6 +228,10 @@ class HttpServer:
             "kvstore_http_connections_refused", "HTTP connections closed to make room", lambda: listener.refused
         )
         metrics.counter("kvstore_auth_failures", "Requests refused for their token", self._failures, ("reason",))
+        streams = self._streams
+        metrics.gauge("kvstore_watchers", "Streams of events open", lambda: len(streams.open))
+        metrics.counter("kvstore_watch_events", "Events, once for each watcher", lambda: streams.events)
+        metrics.counter("kvstore_watch_resets", "Watchers told to read anew", lambda: streams.resets)
         audit = self.service.audit
         metrics.counter("kvstore_audit_lines_lost", "Lines not written", lambda: audit.lost if audit else 0)
 

@@ -71,6 +71,7 @@ class Measures:
         cluster, hints, totals = self._cluster, self._cluster.hints, self._cluster.anti_entropy.ledger.totals
         counter("kvstore_commits", "Transactions of this folder", lambda: self._engine.commit_sequence)
         counter("kvstore_handed_over", "Changes of which a peer is primary", lambda: cluster.coordinator.forwarded)
+        counter("kvstore_transactions_resolved", "Ended for their coordinator", lambda: cluster.transactions.resolved)
         counter("kvstore_scrubbed_rows", "Rows looked at", lambda: cluster.recollection.scrubbing.rows)
         counter("kvstore_hints_delivered", "Hints that a replica was done with", lambda: hints.delivered)
         counter("kvstore_hints_dropped", "Hints dropped unsent for want of room", lambda: hints.dropped)

@@ -40,9 +40,11 @@ from kvstore.cluster.requests import (
 )
 from kvstore.cluster.tasks import Tasks, settle, until
 from kvstore.cluster.transactions.outcomes import TransactionOutcome, TransactionRequest
+from kvstore.cluster.watching.events import Blind, Watcher
+from kvstore.cluster.watching.watches import Watch
 from kvstore.config import ConfigError, NodeConfig
 from kvstore.http.backend import Unreachable
-from kvstore.http.server import HttpServer
+from kvstore.http.server import HttpServer, allow_files
 from kvstore.logs import configure
 from kvstore.metrics import Metrics
 from kvstore.node.birthplace import born_at
@@ -291,6 +293,12 @@ class Node:
             return self._unavailable(request.needed)
         return await self._cluster.page(request)
 
+    async def watch(self, prefix: bytes, after: str, watcher: Watcher, timeout_s: float) -> Watch:
+        """See Backend."""
+        if not self.standing.is_serving:
+            raise Blind(self.standing.why_outside() or "the cluster's first topology is still forming")
+        return await self._cluster.watches.begin(prefix, after, watcher, timeout_s)
+
     async def versions(self, key: bytes, timeout_s: float) -> Mapping[str, int | Unreachable | None]:
         """See Backend."""
         by_slot = self._membership.topology.by_slot
@@ -381,6 +389,7 @@ def run(config: NodeConfig) -> int:
     gc.freeze()
     gc.set_threshold(GC_OBJECTS)
     _wake_politely()
+    allow_files(config.connections_max)
     try:
         import uvloop  # noqa: PLC0415 - where it is installed
     except ImportError:

@@ -196,6 +196,21 @@ class SqliteEngine:
         await self.fold()
         return await self._usable_reader().weigh(first, behind)
 
+    async def expiring(
+        self, prefix: bytes, after: bytes, from_ms: int, until_ms: int, limit: int
+    ) -> list[tuple[bytes, int]]:
+        """See Engine. What has no row yet is taken from the journal."""
+        journalled = [
+            (key, state.record.expires_at_ms)
+            for key, state in self._journal.all().items()
+            if state.record
+            and from_ms <= state.record.expires_at_ms <= until_ms
+            and key.startswith(prefix)
+            and key > after
+        ]
+        rows = await self._usable_reader().expiring(prefix, after, from_ms, until_ms, limit)
+        return sorted(dict(rows + journalled).items())[:limit]
+
     async def purgeable(self, first: int, behind: int, ballot_max: int, expired_before_ms: int) -> list[bytes]:
         """See Engine. What is journalled is nearly always too young for it, and most ranges have nothing."""
         may_be_journalled = self._journal.may_promise_up_to(ballot_max)  # before the table: it may move there meanwhile

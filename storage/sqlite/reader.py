@@ -170,6 +170,15 @@ class Reader:
         times = 1 if rows < ROWS_WEIGHED else (behind - first) / (last + 1 - first)
         return round(values * times), round(size * times)
 
+    async def expiring(
+        self, prefix: bytes, after: bytes, from_ms: int, until_ms: int, limit: int
+    ) -> list[tuple[bytes, int]]:
+        """See Engine.expiring."""
+        bounds = max(prefix, successor(after)), prefix + b"\xff"  # which is in no key: they are UTF-8
+        return [
+            (row[0], row[1]) for row in await self._fetch_step(schema.EXPIRING, (*bounds, from_ms, until_ms, limit))
+        ]
+
     async def purgeable(self, first: int, behind: int, ballot_max: int, expired_before_ms: int) -> list[bytes]:
         """See Engine.purgeable."""
         found = await self._fetch_step(schema.PURGEABLE, (first, behind, ballot_max, expired_before_ms))

@@ -257,6 +257,9 @@ MOVE_ROWS = f"""UPDATE records SET rowid = rowid + ?
 """To the end of the table, where pages are filled: SQLite frees none that is still a third full. Larger values have
 pages of their own."""
 
+EXPIRING = """SELECT key, expires_at_ms FROM records
+    WHERE key >= ? AND key < ? AND expires_at_ms BETWEEN ? AND ? ORDER BY key LIMIT ?"""
+
 PURGEABLE = f"""SELECT place, key FROM records INDEXED BY records_to_purge
     WHERE {MAY_BE_PURGED} AND place >= ? AND place < ? AND max(ballot, promised) <= ?
     AND (value IS NULL OR expires_at_ms < ?) AND fences IS NULL ORDER BY place"""

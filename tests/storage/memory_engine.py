@@ -236,6 +236,14 @@ class MemoryEngine:
         sizes = [len(key) + len(one.value) for key, one in records.items() if one is not None and one.value is not None]
         return len(sizes), sum(sizes)
 
+    async def expiring(
+        self, prefix: bytes, after: bytes, from_ms: int, until_ms: int, limit: int
+    ) -> list[tuple[bytes, int]]:
+        """See Engine."""
+        page = await self.scan(prefix, after, len(self.folder.states), False, 0)
+        moments = [(entry.key, entry.record.expires_at_ms) for entry in page.entries]
+        return [one for one in moments if from_ms <= one[1] <= until_ms][:limit]
+
     async def purgeable(self, first: int, behind: int, ballot_max: int, expired_before_ms: int) -> list[bytes]:
         """See Engine."""
         page = await self.rows(first, behind, None, len(self.folder.states))

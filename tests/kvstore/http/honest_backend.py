@@ -35,6 +35,8 @@ from kvstore.cluster.requests import (
     Written,
 )
 from kvstore.cluster.transactions.outcomes import Ended, NotYetSupported, TransactionOutcome, TransactionRequest
+from kvstore.cluster.watching.events import Blind, Watcher
+from kvstore.cluster.watching.watches import Watch
 from kvstore.http.backend import MemberView, Unreachable
 from kvstore.storage.ballot import NONE, ballot_of
 from kvstore.storage.engine import ScanEntry
@@ -165,6 +167,10 @@ class HonestBackend:
         names = self._names(request.needed)
         entries = [self._entry(key, request.values) for key in page]
         return Listed(entries, page[-1] if len(keys) > len(page) else None, len(names), names)
+
+    async def watch(self, prefix: bytes, after: str, watcher: Watcher, timeout_s: float) -> Watch:
+        """Streams are tested with real nodes."""
+        raise Blind("a stand-in keeps no log")
 
     async def versions(self, key: bytes, timeout_s: float) -> Mapping[str, int | Unreachable | None]:
         record = self.records.get(key)

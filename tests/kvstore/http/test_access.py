@@ -51,7 +51,7 @@ def needed(method: str, path: str) -> str | None:
         return None
     if path.startswith(("/v1/incr", "/v1/getset")) or (method, path) == ("DELETE", "/v1/kv"):
         return "write:app read:app"
-    if path.startswith(("/v1/kv", "/v1/count", "/v1/append", "/v1/touch", "/v1/cluster/partitions")):
+    if path.startswith(("/v1/kv", "/v1/count", "/v1/watch", "/v1/append", "/v1/touch", "/v1/cluster/partitions")):
         return "read:app" if method in ("GET", "HEAD") else "write:app"
     if path.startswith(("/v1/locks", "/v1/votes", "/v1/elections")):
         return "lock:app"
@@ -60,7 +60,7 @@ def needed(method: str, path: str) -> str | None:
 
 async def test_every_route_asks_for_its_right(closed: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(attempts, "FREE", 1_000)
-    queries = dict.fromkeys(("/v1/kv", "/v1/locks", "/v1/count"), "?prefix=app/")
+    queries = dict.fromkeys(("/v1/kv", "/v1/locks", "/v1/count", "/v1/watch"), "?prefix=app/")
     queries["/v1/cluster/partitions"] = "?key=app/x"
     neighbour = await make(closed, *(f"{right}:{prefix}" for right in RIGHTS for prefix in ("ap", "apple", "app/x/y")))
     of_others = await make(closed, *(f"{right}:{prefix}" for right in RIGHTS for prefix in ("ap", "apple")))

@@ -9,7 +9,6 @@ import pytest
 
 from kvstore.http.dispatch import Route
 from kvstore.http.overload import VITAL
-from kvstore.http.routes import routes
 from tests.kvstore.http.conftest import Node, Start
 from tests.kvstore.http.test_straight import GET, ask, go_on, tasks_made, under_way
 
@@ -19,7 +18,7 @@ ELSEWHERE, STRANGER = "Host: evil.example", "Host: localhost\r\nOrigin: http://e
 
 def served(node: Node) -> list[tuple[str, str, Route]]:
     """Method, path and route of all that there is."""
-    table = routes(node.server.service)
+    table = node.server.routes
     paths = [(f"{prefix}%zz", by_method) for prefix, by_method in table.named.items()] + list(table.pages.items())
     return [(method, path, route) for path, by_method in paths for method, route in by_method.items()]
 

@@ -13,7 +13,6 @@ from kvstore.cluster.levels import Level
 from kvstore.errors import BadRequest
 from kvstore.http.answers import CODES, age, http_date, receipt, receipt_of_refusal
 from kvstore.http.bodies import accepts
-from kvstore.http.routes import routes
 from tests.kvstore.http.conftest import Node
 from tests.kvstore.http.honest_backend import ThreeNodes
 
@@ -81,7 +80,7 @@ async def test_openapi_describes_what_is_served(node: Node) -> None:
 
 
 async def test_all_that_is_served_is_described(node: Node) -> None:
-    served = routes(node.server.service)
+    served = node.server.routes
     described = set((await node.ask("GET", "/openapi.json")).json["paths"])
     assert {re.sub(r"\{\w+\}$", "", path) for path in described} == {
         *served.pages.keys() - {"*"},

@@ -1,0 +1,104 @@
+"""ChangeLog: what one replica has accepted lately, in order, in memory.
+
+It is kept while nobody watches, too, for somebody may resume. That costs a write one note, and no message or timer.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from contextlib import suppress
+
+from kvstore.cluster.membership.topology import Phase
+from kvstore.cluster.protocol.changes import OLDEST
+from kvstore.cluster.protocol.messages import Reply, Unfit
+from kvstore.cluster.protocol.watch_messages import Follow, Note, Notes
+from kvstore.cluster.repair.parts import Parts
+from kvstore.cluster.watching.events import rank_of
+from kvstore.storage.record import INTENT_TYPE, Record, ReplicaState, is_intent
+
+PAGES, PAGE_BYTES, NOTE_BYTES = 32, 512 * 1024, 400
+"""Some 35,000 notes of small values. An answer has one page at most."""
+VALUE_BYTES_MAX = 16 * 1024
+"""A larger one would push out too many notes: who wants it reads the key."""
+WAIT_S = 0.5
+"""After so long a follower is told that nothing has happened."""
+ANSWER_S = 2.0
+
+
+class ChangeLog:
+    """One replica's."""
+
+    def __init__(self, parts: Parts, boot: int) -> None:
+        """boot: tells this run of the process from others."""
+        self._parts, self._boot = parts, boot & 0xFFFF_FFFF
+        self._pages: deque[list[Note]] = deque(maxlen=PAGES)
+        self._end = self._room = self._ticket = 0
+        self._waiters: dict[int, asyncio.Event] = {}
+        self._gaining: set[int] = set()
+        self.entered()
+
+    def entered(self) -> None:
+        """There is a new topology. What is streamed here is no news, and what is written meanwhile others note, too."""
+        topology, slot = self._parts.topology(), self._parts.slot
+        is_streaming = topology.move is not None and topology.move.phase is Phase.STREAMING
+        self._gaining = {one for one in topology.moving if is_streaming and slot not in topology.homes[one]}
+
+    def add(self, key: bytes, before: Record | None, record: Record, ticket: int) -> None:
+        """The record has taken the other's place, and is on disk with that commit."""
+        if not key[0] or (self._gaining and self._parts.trees.partition_of(key) in self._gaining):
+            return
+        rank, size = rank_of(record), len(record.value or b"")
+        was = rank_of(before) if before is not None else self._rank_of_nothing(key) if rank % 2 else 1
+        if rank == was and not is_intent(record) and not is_intent(before):
+            return
+        is_whole = size <= VALUE_BYTES_MAX and record.content_type != INTENT_TYPE
+        if not is_whole:
+            record, size = record.without_value(), 0
+        if record.fences is not None:
+            record = record.without_fences()
+        if self._room <= 0:
+            self._pages.append([])
+            self._room = PAGE_BYTES
+        self._pages[-1].append(Note(self._end, key, record, is_whole, rank, was))
+        self._room -= NOTE_BYTES + len(key) + size
+        self._end += 1
+        self._ticket = ticket
+        while self._waiters:
+            self._waiters.popitem()[1].set()
+
+    def _rank_of_nothing(self, key: bytes) -> int:
+        """That of the tombstone which an absent key is given to bear a fence or an intent."""
+        return 2 * max(self._parts.marks.put_on(key, ReplicaState()).floor, OLDEST) + 1
+
+    async def answer(self, follow: Follow) -> Reply:
+        """The notes that it asks for."""
+        try:
+            async with asyncio.timeout(ANSWER_S):
+                notes = await self._awaited(follow)
+                await self._parts.commits.wait(self._ticket)
+        except TimeoutError:
+            return Unfit("nothing can be written to its disk just now")
+        return notes
+
+    async def _awaited(self, follow: Follow) -> Notes:
+        found = self._from(follow.position, follow)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(WAIT_S):
+                while follow.waiter is not None and found.is_unbroken and found.complete and not found.notes:
+                    grown = self._waiters[follow.waiter] = asyncio.Event()  # what he asked before he has given up
+                    await grown.wait()
+                    found = self._from(found.position, follow)
+        return found
+
+    def _from(self, position: int, follow: Follow) -> Notes:
+        first = self._pages[0][0].position if self._pages else 0
+        if follow.boot != self._boot or not first <= position <= self._end:
+            return Notes(self._boot, self._end, [], is_unbroken=False)
+        position, notes = max(first, position - follow.back), []
+        for page in self._pages:
+            if page[-1].position >= position:
+                notes = [note for note in page[position - page[0].position :] if note.key.startswith(follow.prefixes)]
+                position = page[-1].position + 1
+                break
+        return Notes(self._boot, position, notes, is_unbroken=True, complete=position == self._end)

@@ -1,0 +1,97 @@
+"""Events, their order within a key, and their ids. Pure.
+
+The *rank* of a record is its place in the history of its key: by origin, and a value before the tombstone that it
+becomes when it expires. What is proposed again keeps its rank, and an intent has that of what it stands in for.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Sequence
+from typing import Literal, NamedTuple, Protocol
+
+from kvstore.cluster.levels import majority
+from kvstore.cluster.membership.topology import Topology
+from kvstore.cluster.protocol.intents import visible
+from kvstore.cluster.protocol.watch_messages import Note
+from kvstore.storage.record import INTENT_TYPE, Record
+
+Kind = Literal["put", "delete", "expire"]
+_ID = re.compile(r"N-N(\.N-N-N)+".replace("N", "[0-9a-f]{1,15}"))
+
+
+class Event(NamedTuple):
+    """A key has come to hold this record."""
+
+    key: bytes
+    kind: Kind
+    record: Record
+    id: str
+
+
+class Watcher(Protocol):
+    """Who is told. None of these may wait."""
+
+    def tell(self, event: Event) -> None:
+        """The next one."""
+
+    def reset(self, reason: str) -> None:
+        """Events may have been missed; from now on none is."""
+
+    def end(self, reason: str) -> None:
+        """This node can't go on. Another may, from the last id."""
+
+
+class Blind(Exception):
+    """This node can't know what changes, and says why."""
+
+
+class Cursor(NamedTuple):
+    """Up to where all was told: what an event's id says."""
+
+    epoch: int
+    expired_ms: int
+    """Values that expired before this Unix time have their tombstones."""
+    positions: dict[int, tuple[int, int]]
+    """By slot: a run of its process, and a position in the log of that."""
+
+    def __str__(self) -> str:
+        logs = [f".{slot:x}-{boot:x}-{position:x}" for slot, (boot, position) in self.positions.items()]
+        return f"{self.epoch:x}-{self.expired_ms:x}{''.join(logs)}"
+
+    @classmethod
+    def parse(cls, text: str) -> Cursor | None:
+        """None for what is no id."""
+        if not _ID.fullmatch(text):
+            return None
+        (epoch, expired_ms), *logs = ([int(number, 16) for number in part.split("-")] for part in text.split("."))
+        return cls(epoch, expired_ms, {slot: (boot, position) for slot, boot, position in logs})
+
+
+def rank_of(record: Record) -> int:
+    """Of one that has come with its value."""
+    if record.content_type == INTENT_TYPE:
+        record = visible(record) or record
+    return 2 * record.origin + (record.value is None)
+
+
+def kind_of(record: Record, notes: Sequence[Note]) -> Kind | None:
+    """What has happened to a key that holds this record after these notes; None where they have come to nothing."""
+    rank = rank_of(record)
+    if all(rank <= note.was for note in notes):
+        return None
+    if record.value is not None:
+        return "put"
+    return "expire" if any(rank - 1 in (note.was, note.rank) for note in notes) else "delete"
+
+
+def purged(notes: Sequence[Note]) -> Record:
+    """What stands for the record of a key that has none: the tombstone that it had, if these notes tell of one."""
+    origin = max((note.rank // 2 for note in notes if note.rank % 2), default=0)
+    return Record(origin, origin, False, None)
+
+
+def are_witnesses(topology: Topology, slots: Collection[int]) -> bool:
+    """Whether no record can be chosen without one of these members."""
+    every_set = {one for sets in topology.sets for one in sets}
+    return all(sum(slot not in slots for slot in one) < majority(len(one)) for one in every_set)

@@ -1,0 +1,119 @@
+"""Expiries: reads each watched value when its time is over. That leaves a tombstone, which is noted like any record.
+
+Only the next minute is in memory: from notes as they come, and from what the replicas find on their disks.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import heapq
+from collections.abc import Iterable
+
+from kvstore.cluster.protocol.messages import Reply, Unfit
+from kvstore.cluster.protocol.watch_messages import AskExpiring, Expiring
+from kvstore.cluster.repair.parts import Parts
+from kvstore.cluster.tasks import Tasks
+from kvstore.cluster.watching.asking import READS_AT_ONCE, RETRY_S, Asking
+from kvstore.cluster.watching.audience import Audience
+from kvstore.cluster.watching.events import Blind, are_witnesses
+from kvstore.storage.engine import StorageError
+
+AHEAD_S = 60
+PAGE_KEYS, PAGE_S = 2_000, 20.0
+
+
+async def find_expiring(parts: Parts, asked: AskExpiring) -> Reply:
+    """A replica's answer."""
+    if (reason := parts.fitness.why_no_reads()) is not None:
+        return Unfit(reason)
+    try:
+        found = await parts.engine.expiring(asked.prefix, asked.after, asked.from_ms, asked.until_ms, PAGE_KEYS)
+    except StorageError as error:
+        return Unfit(str(error))
+    return Expiring(found, len(found) < PAGE_KEYS)
+
+
+class Expiries:
+    """Lasts as long as its tasks."""
+
+    def __init__(self, asking: Asking, tasks: Tasks, audience: Audience) -> None:
+        self._asking, self._tasks, self._audience = asking, tasks, audience
+        self._due: dict[bytes, int] = {}
+        self._heap: list[tuple[int, bytes]] = []
+        self._reading: list[int] = []
+        """When those were due that are being read."""
+        self._wanted: dict[bytes, int] = {}
+        self._searched: dict[bytes, int] = {}
+        """Prefixes that are to be searched and that are being, and from which moment on."""
+        self._searching: asyncio.Task[None] | None = None
+        self.failing_since_s: float | None = None
+
+    @property
+    def done_ms(self) -> int:
+        """See Cursor.expired_ms."""
+        waiting = [due_ms for due_ms, _ in self._heap[:1]]
+        return min([self._asking.now_ms(), *waiting, *self._reading, *self._wanted.values(), *self._searched.values()])
+
+    def expect(self, key: bytes, due_ms: int) -> None:
+        """Its value may expire then; 0 is never. The earliest counts: the read tells of a later one."""
+        if due_ms and due_ms < self._due.get(key, self._asking.now_ms() + 1000 * AHEAD_S):
+            self._due[key] = due_ms
+            heapq.heappush(self._heap, (due_ms, key))
+
+    def read_due(self) -> None:
+        """To be called often."""
+        while self._heap and self._heap[0][0] <= self._asking.now_ms() and len(self._reading) < READS_AT_ONCE:
+            due_ms, key = heapq.heappop(self._heap)
+            if self._due.get(key) == due_ms:
+                del self._due[key]
+                self._reading.append(due_ms)
+                self._tasks.spawn(self._read(key, due_ms), "end a value")
+
+    async def _read(self, key: bytes, due_ms: int) -> None:
+        try:
+            if self._audience.wants(key) and (record := await self._asking.read(key)) is not None:
+                self.expect(key, record.expires_at_ms)
+        except Blind as blind:
+            for watcher in self._audience.of(key):
+                watcher.end(str(blind))
+        self._reading.remove(due_ms)
+        self.read_due()
+
+    def search(self, prefixes: Iterable[bytes], from_ms: int) -> None:
+        """Has the replicas asked what expires there, from then on."""
+        for prefix in prefixes:
+            self._wanted[prefix] = min(from_ms, self._wanted.get(prefix, from_ms))
+        self._searching = self._tasks.keep_running(self._searching, self._search, "find what expires")
+
+    async def _search(self) -> None:
+        while self._wanted:
+            self._searched, self._wanted = self._wanted, {}
+            while not await self._ask_all():
+                self.failing_since_s = self.failing_since_s or self._asking.now_s()
+                await asyncio.sleep(RETRY_S)
+            self._searched, self.failing_since_s = {}, None
+            await asyncio.sleep(RETRY_S)  # those who come together share a search
+
+    async def _ask_all(self) -> bool:
+        topology, heard = self._asking.parts.topology(), set()
+        asked = [self._tasks.spawn(self._ask(slot), "ask") for slot in self._asking.reachable(topology.by_slot)]
+        for answer in asyncio.as_completed(asked):
+            if (slot := await answer) is not None:
+                heard.add(slot)
+            if are_witnesses(topology, heard):
+                return True
+        return False
+
+    async def _ask(self, slot: int) -> int | None:
+        """The slot, once it has told all."""
+        until_ms = self._asking.now_ms() + 1000 * AHEAD_S
+        for prefix, from_ms in self._searched.items():
+            after: bytes | None = b""
+            while after is not None:
+                page = await self._asking.ask(slot, AskExpiring(prefix, after, from_ms, until_ms), PAGE_S)
+                if not isinstance(page, Expiring):
+                    return None
+                for key, due_ms in page.moments:
+                    self.expect(key, due_ms)
+                after = None if page.complete else page.moments[-1][0]
+        return slot

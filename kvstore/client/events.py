@@ -1,0 +1,34 @@
+"""What a watch gives, and what a store tells it."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Literal
+
+import msgspec
+
+
+class Event(msgspec.Struct, frozen=True):
+    """A key has changed."""
+
+    key: str
+    kind: Literal["put", "delete", "expire"]
+    version: str
+    """Of the write. An expiry has that of the value, and so has a deletion that was found by reading anew."""
+    value: bytes | None = None
+    """Of a put, where values were asked for."""
+    id: str = ""
+    """What `after` takes to go on from here."""
+
+    @property
+    def text(self) -> str | None:
+        """The value as UTF-8 text. Raises UnicodeDecodeError where it is none."""
+        return None if self.value is None else self.value.decode()
+
+
+class News(msgspec.Struct, frozen=True):
+    """Some events, maybe none."""
+
+    events: Sequence[Event]
+    is_reset: bool = False
+    """Whether others may have been missed."""

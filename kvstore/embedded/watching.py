@@ -1,0 +1,81 @@
+"""The events of a file: its table of changes is looked at often, for other processes write there, too."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from functools import partial
+from typing import Any
+
+from kvstore.client.events import Event, News
+from kvstore.cluster.clock import Clock
+from kvstore.embedded import entries
+from kvstore.errors import ReadTimedOut
+from kvstore.storage.ballot import version_text
+from kvstore.storage.shared_file.changes import Mark
+from kvstore.storage.shared_file.transaction import Reading, Writing
+
+LOOK_S = 0.025
+AT_ONCE = 100
+_ID = re.compile("([0-9a-f]{1,15})-([0-9a-f]{1,8})")
+Settled = Callable[[Callable[[Reading], Any]], Awaitable[Any]]
+"""Carries work out in a transaction: one that may write, if it raises Expired in one that may not."""
+
+
+async def changes(
+    settled: Settled, clock: Clock, prefix: bytes, after: str | None, with_values: bool
+) -> AsyncGenerator[News]:
+    """See Store.changes."""
+    mark = await settled(partial(_begin, clock.wall_ms()))
+    if after:
+        parts = _ID.fullmatch(after)
+        mark = (int(parts[1], 16), int(parts[2], 16)) if parts else (0, 0)
+    yield News(())
+    while True:
+        before = mark
+        try:
+            mark, news = await settled(partial(_look, prefix, with_values, mark, clock.wall_ms()))
+        except ReadTimedOut:  # another process holds the file
+            continue
+        if mark == before:
+            await asyncio.sleep(LOOK_S)
+        else:
+            yield news
+
+
+def _begin(now_ms: int, file: Reading) -> Mark:
+    _expire(file, now_ms)
+    if not file.changes.are_noted:
+        if not isinstance(file, Writing):
+            raise entries.Expired
+        file.changes.begin(file.next_version(now_ms))
+        file.is_dirty = True
+    return file.changes.last()
+
+
+def _expire(file: Reading, now_ms: int) -> None:
+    if isinstance(file, Writing):
+        entries.sweep(file, now_ms)
+    elif file.expired(now_ms, 1):
+        raise entries.Expired
+
+
+def _look(prefix: bytes, with_values: bool, mark: Mark, now_ms: int, file: Reading) -> tuple[Mark, News]:
+    _expire(file, now_ms)
+    if (found := file.changes.behind(mark, AT_ONCE)) is None:
+        return file.changes.last(), News((), is_reset=True)
+    events = []
+    for (number, checksum), change in found:
+        if not change.key[0] or not change.key.startswith(prefix):
+            continue
+        value = change.value if with_values else None
+        if with_values and value is None and change.kind == "put":
+            record = file.entry(change.key)
+            if record is None or record.value is None or record.origin != change.version:
+                continue  # a later change tells
+            value = record.value
+        events.append(
+            Event(change.key.decode(), change.kind, version_text(change.version), value, f"{number:x}-{checksum:x}")
+        )
+    return found[-1][0] if found else mark, News(events)

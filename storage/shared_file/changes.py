@@ -1,0 +1,74 @@
+"""The last changes of a file, for those who watch it. The first of them makes the table: until then none are noted."""
+
+from __future__ import annotations
+
+import sqlite3
+from typing import Literal
+from zlib import crc32
+
+from msgspec import Struct, msgpack
+
+from kvstore.storage.record import Record
+
+KEPT = 10_000
+VALUE_BYTES_MAX = 4 * 1024
+"""A larger value is not written twice."""
+
+
+class Change(Struct, frozen=True, array_like=True):
+    """One write, or expiry."""
+
+    key: bytes
+    kind: Literal["put", "delete", "expire"]
+    version: int
+    value: bytes | None = None
+
+
+Mark = tuple[int, int]
+"""The number and the checksum of a change: another file has no such, nor this one once it is put back from a copy."""
+
+
+class Changes:
+    """Within one transaction."""
+
+    def __init__(self, connection: sqlite3.Connection) -> None:
+        self._execute = connection.execute
+        self.are_noted = self._execute("SELECT 1 FROM sqlite_master WHERE name = 'changes'").fetchone() is not None
+
+    def begin(self, version: int) -> None:
+        """From now on they are noted. The first is of no key."""
+        self._execute(
+            "CREATE TABLE changes (number INTEGER PRIMARY KEY, checksum INTEGER NOT NULL, change BLOB NOT NULL)"
+        )
+        self.are_noted = True
+        self._add(Change(b"\0", "delete", version))
+
+    def note(self, key: bytes, record: Record) -> None:
+        """The key is about to hold this record. To remember a fence is no change."""
+        if not self.are_noted:
+            return
+        row = self._execute("SELECT version, value IS NOT NULL FROM entries WHERE key = ?", (key,)).fetchone()
+        version, had_value = row or (1, False)
+        if record.value is None and had_value and record.origin == version:
+            self._add(Change(key, "expire", version))
+        elif record.origin != version:
+            value = record.value if len(record.value or b"") <= VALUE_BYTES_MAX else None
+            self._add(Change(key, "delete" if record.value is None else "put", record.origin, value))
+
+    def _add(self, change: Change) -> None:
+        encoded = msgpack.encode(change)
+        self._execute("INSERT INTO changes (checksum, change) VALUES (?, ?)", (crc32(encoded), encoded))
+        self._execute("DELETE FROM changes WHERE number <= last_insert_rowid() - ?", (KEPT,))
+
+    def last(self) -> Mark:
+        """That of the newest."""
+        mark: Mark = self._execute("SELECT max(number), checksum FROM changes").fetchone()
+        return mark
+
+    def behind(self, mark: Mark, limit: int) -> list[tuple[Mark, Change]] | None:
+        """Those that follow; None where that one is not there, or one is damaged."""
+        rows = self._execute("SELECT * FROM changes WHERE number >= ? ORDER BY number LIMIT ?", (mark[0], limit + 1))
+        first, *others = rows.fetchall() or [()]
+        if first[:2] != mark or any(type(row[2]) is not bytes or crc32(row[2]) != row[1] for row in others):
+            return None
+        return [(row[:2], msgpack.decode(row[2], type=Change)) for row in others]
