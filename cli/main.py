@@ -29,6 +29,7 @@ COMMANDS = {
     "get": "kvstore.cli.data.keys",
     "delete": "kvstore.cli.data.keys",
     "list": "kvstore.cli.data.keys",
+    "watch": "kvstore.cli.data.watch",
     "lock": "kvstore.cli.locking.commands",
     "vote": "kvstore.cli.locking.commands",
     "elect": "kvstore.cli.locking.commands",

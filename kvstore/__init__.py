@@ -25,6 +25,8 @@ _HOMES = {
     "kvstore.client.keys": ("AsyncSession",),
     "kvstore.client.asynchronous": ("AsyncClient",),
     "kvstore.client.locking": ("AsyncElection", "AsyncLock"),
+    "kvstore.client.watching": ("AsyncWatch", "Watch"),
+    "kvstore.client.events": ("Event",),
     "kvstore.client.values": (
         *("Consistency", "Count", "Decision", "Delete", "Entry", "Fence", "Get", "Holder", "Leader", "LockInfo"),
         *("Operation", "Put", "Receipt", "Value", "Written"),

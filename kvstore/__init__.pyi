@@ -3,6 +3,7 @@
 from kvstore.client.asynchronous import AsyncClient as AsyncClient
 from kvstore.client.connecting import connect as connect
 from kvstore.client.connecting import connect_async as connect_async
+from kvstore.client.events import Event as Event
 from kvstore.client.facade import Client as Client
 from kvstore.client.facade import Election as Election
 from kvstore.client.facade import Lock as Lock
@@ -30,6 +31,8 @@ from kvstore.client.values import Receipt as Receipt
 from kvstore.client.values import Touch as Touch
 from kvstore.client.values import Value as Value
 from kvstore.client.values import Written as Written
+from kvstore.client.watching import AsyncWatch as AsyncWatch
+from kvstore.client.watching import Watch as Watch
 from kvstore.embedded import open as open
 from kvstore.embedded import open_async as open_async
 from kvstore.errors import BadFence as BadFence

@@ -31,6 +31,7 @@ from kvstore.client.values import (
     LockInfos,
     Operation,
 )
+from kvstore.client.watching import AsyncWatch
 from kvstore.errors import BadRequest
 
 Hold = TypeVar("Hold", bound=AsyncHold)
@@ -96,6 +97,7 @@ class AsyncClient(AsyncKeys):
         """The process and the loop that the store was opened for."""
         self._is_open = self._is_closed = False
         self._holds: weakref.WeakSet[AsyncHold] = weakref.WeakSet()
+        self._watches: weakref.WeakSet[AsyncWatch] = weakref.WeakSet()
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Pickles as a client like this one, for a process that is given it."""
@@ -112,6 +114,8 @@ class AsyncClient(AsyncKeys):
         """Closes it, for good. Locks that are held are renewed no longer, and free themselves with their leases."""
         for hold in list(self._holds):
             await hold.abandon()
+        for watch in list(self._watches):
+            await watch.close()
         was_open, self._is_closed = self._is_open and not self._is_closed, True
         if was_open:
             await self._store.close()
@@ -187,6 +191,18 @@ class AsyncClient(AsyncKeys):
             detail = "The prefix is empty, and nothing was deleted; add all=True if every key is meant."
             raise BadRequest(detail, code="bad-parameter", parameter="prefix")
         return await prefixes.delete(await self._opened(), prefix, terms, progress)
+
+    def watch(
+        self, prefix: str = "", *, values: bool = False, initial: bool = False, after: str | None = None
+    ) -> AsyncWatch:
+        """The changes of the keys with this prefix: each key's last state arrives, and never an older one behind it.
+
+        initial: first a put for each key that is there. after: the id of an event, behind which it goes on.
+        """
+        prefix, after = text_of("prefix", prefix), maybe(text_of, "after", after)
+        watch = AsyncWatch(self._opened, prefix, values=bool(values), initial=initial, after=after)
+        self._watches.add(watch)
+        return watch
 
     async def batch(
         self,

@@ -24,6 +24,7 @@ from kvstore.client.locking import AsyncElection, AsyncHold, AsyncLock
 from kvstore.client.store import CALLER, Store
 from kvstore.client.updating import UPDATE_S, Change, Tries, as_one_of_several
 from kvstore.client.values import Consistency, Entry, Fence, Fencing, Leader, Written
+from kvstore.client.watching import Watch
 from kvstore.errors import KvstoreError, LockLost, VersionMismatch
 
 Given = ParamSpec("Given")
@@ -287,6 +288,12 @@ class Client(Keys):
     batch = _without_await(AsyncClient.batch)
 
     list = _one_by_one(AsyncClient.pages)
+
+    def watch(
+        self, prefix: str = "", *, values: bool = False, initial: bool = False, after: str | None = None
+    ) -> Watch:
+        """See AsyncClient. All that is written once this has returned is seen."""
+        return Watch(self._run, self._async.watch(prefix, values=values, initial=initial, after=after))
 
     # -- locks, votes, elections -----------------------------------------------------------------------------------
 

@@ -14,13 +14,14 @@ TypeError for arguments that no store could take.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextvars import ContextVar
 from typing import Any, Protocol
 
 from msgspec import Struct
 
 from kvstore.client import values
+from kvstore.client.events import News
 from kvstore.errors import KvstoreError
 from kvstore.sessions import Versions
 
@@ -101,6 +102,13 @@ class Store(Protocol):
 
     async def page(self, prefix: str, after: str | None, limit: int, terms: Terms, *, with_values: bool) -> values.Page:
         """A part of the keys with this prefix, in byte order, those behind `after`; limit: 1 to 1,000 of them."""
+        ...
+
+    def changes(self, prefix: str, after: str | None, *, with_values: bool) -> AsyncGenerator[News]:
+        """What happens to the keys with this prefix behind that id, or from the first news on, which comes at once.
+
+        It has no end. An event may come again, also behind a later one.
+        """
         ...
 
     async def batch(self, operations: Sequence[values.Operation], terms: Terms) -> Results:

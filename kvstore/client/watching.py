@@ -93,6 +93,7 @@ class AsyncWatch:
     def __init__(self, opened: Opened, prefix: str, *, values: bool, initial: bool, after: str | None) -> None:
         self._news = _View(opened, prefix, values).news(after, initial)
         self._coming: asyncio.Future[News] | None = None
+        self._loop: asyncio.AbstractEventLoop | None = None
         self.ready: deque[Event] = deque()
         """Those that have come, and were not taken yet."""
         self.resets = 0
@@ -114,6 +115,7 @@ class AsyncWatch:
         return self.ready.popleft() if self.ready else None
 
     async def _fetch(self) -> None:
+        self._loop = asyncio.get_running_loop()
         coming = self._coming = self._coming or asyncio.ensure_future(anext(self._news))
         await asyncio.wait([coming])
         if coming is self._coming and not self.is_closed:
@@ -128,6 +130,8 @@ class AsyncWatch:
             return
         self.is_closed = True
         self.ready.clear()
+        if self._loop is not asyncio.get_running_loop():  # it has not begun, or is a parent process's
+            return
         if self._coming is not None and self._coming.cancel():
             await asyncio.wait([self._coming])
         await self._news.aclose()

@@ -6,7 +6,7 @@ import asyncio
 import os
 import random
 import secrets
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import AsyncGenerator, Callable, Coroutine, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any, TypeVar
@@ -15,6 +15,7 @@ import msgspec
 
 from kvstore import checks
 from kvstore.client import values
+from kvstore.client.events import News
 from kvstore.client.store import TIMEOUT_S, Part, Results, Terms
 from kvstore.cluster.clock import Clock, SystemClock
 from kvstore.cluster.locks import lock_state, vote
@@ -24,7 +25,7 @@ from kvstore.cluster.locks.register import MayBeChanged, RegisterError
 from kvstore.cluster.locks.vote import Vote, vote_key
 from kvstore.cluster.protocol.messages import KEY_BYTES_MAX
 from kvstore.cluster.requests import WriteRequest
-from kvstore.embedded import entries, repeats, transactions
+from kvstore.embedded import entries, repeats, transactions, watching
 from kvstore.embedded.entries import Expired, storage_error
 from kvstore.embedded.file_register import Attempts, FileRegister, LeaseTimes, LockRegister, Wait, era_of_host
 from kvstore.errors import KvstoreError, LockHeld, OutcomeUnknown, QuorumUnavailable
@@ -149,6 +150,11 @@ class FileStore:
         return await self._settled(
             lambda file: entries.page(file, first, behind, count, with_values, now_ms), terms.timeout_s
         )
+
+    def changes(self, prefix: str, after: str | None, *, with_values: bool) -> AsyncGenerator[News]:
+        """Whichever process makes them."""
+        first = checks.text("prefix", prefix.encode(), KEY_BYTES_MAX, bytes_min=0)
+        return watching.changes(partial(self._settled, timeout_s=None), self._clock, first, after, with_values)
 
     async def batch(self, operations: Sequence[values.Operation], terms: Terms) -> Results:
         """One result for each, in order, within one transaction."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import AsyncGenerator, Awaitable, Callable
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -13,7 +14,8 @@ from kvstore.cluster.clock import Clock
 from kvstore.embedded import entries
 from kvstore.errors import ReadTimedOut
 from kvstore.storage.ballot import version_text
-from kvstore.storage.shared_file.changes import Mark
+from kvstore.storage.shared_file.changes import KEPT, Mark
+from kvstore.storage.shared_file.errors import EntryDamaged
 from kvstore.storage.shared_file.transaction import Reading, Writing
 
 LOOK_S = 0.025
@@ -45,7 +47,7 @@ async def changes(
 
 
 def _begin(now_ms: int, file: Reading) -> Mark:
-    _expire(file, now_ms)
+    _expire(file, now_ms, KEPT)
     if not file.changes.are_noted:
         if not isinstance(file, Writing):
             raise entries.Expired
@@ -54,15 +56,16 @@ def _begin(now_ms: int, file: Reading) -> Mark:
     return file.changes.last()
 
 
-def _expire(file: Reading, now_ms: int) -> None:
-    if isinstance(file, Writing):
-        entries.sweep(file, now_ms)
-    elif file.expired(now_ms, 1):
-        raise entries.Expired
+def _expire(file: Reading, now_ms: int, at_once: int) -> None:
+    for key in file.expired(now_ms, at_once):
+        if not isinstance(file, Writing):
+            raise entries.Expired
+        with suppress(EntryDamaged):  # whoever asks for it will be told
+            entries.settle(file, [key], now_ms)
 
 
 def _look(prefix: bytes, with_values: bool, mark: Mark, now_ms: int, file: Reading) -> tuple[Mark, News]:
-    _expire(file, now_ms)
+    _expire(file, now_ms, AT_ONCE)
     if (found := file.changes.behind(mark, AT_ONCE)) is None:
         return file.changes.last(), News((), is_reset=True)
     events = []

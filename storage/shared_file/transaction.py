@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import sqlite3
 from collections.abc import Iterator
+from functools import cached_property
 
 from kvstore.storage.ballot import BALLOT_MAX, COUNTER_BITS, EPOCH_MS, SLOT_BITS
 from kvstore.storage.record import Record
 from kvstore.storage.shared_file import schema
+from kvstore.storage.shared_file.changes import Changes
 from kvstore.storage.shared_file.errors import EntryDamaged
 from kvstore.storage.shared_file.rows import (
     Cell,
@@ -29,6 +31,11 @@ class Reading:
 
     def __init__(self, connection: sqlite3.Connection) -> None:
         self._connection = connection
+
+    @cached_property
+    def changes(self) -> Changes:
+        """For those who watch."""
+        return Changes(self._connection)
 
     def entry(self, key: bytes) -> Record | None:
         """The entry with its value; None where there is no row. Raises EntryDamaged."""
@@ -102,6 +109,7 @@ class Writing(Reading):
     def put(self, key: bytes, record: Record) -> None:
         """Writes the entry; drops its row where nothing is to be remembered of it."""
         self.is_dirty = True
+        self.changes.note(key, record)
         if record.value is None and not record.fences:
             self._connection.execute(schema.DROP_ENTRY, (key,))
         else:

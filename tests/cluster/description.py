@@ -18,6 +18,7 @@ def test_the_description_and_a_node_agree(cluster3: ClusterHarness, tmp_path: Pa
     command = [Path(sys.executable).with_name("st"), "run", cluster3.url("n1", "/openapi.json")]
     options = "--exclude-checks positive_data_acceptance --max-examples 15 --request-timeout 20 --no-color"
     options += " --exclude-path /v1/cluster/commit"  # of steps staged at random: N and members would not stay
+    options += " --exclude-path /v1/watch"  # its answer has no end
     environment = clean_environment(SCHEMATHESIS_HOOKS="tests.cluster.description_checks", PYTHONPATH=str(ROOT))
     done = subprocess.run(
         [*command, *options.split()], cwd=tmp_path, env=environment, capture_output=True, text=True, check=False

@@ -18,6 +18,7 @@ import select
 import socket
 import weakref
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any
@@ -131,24 +132,43 @@ class Connections:
         # Half, so that a connection which does not come about is never taken for an answer that does not.
         connect_s = CONNECT_TIMEOUT_S if len(self.endpoints) == 1 else CONNECT_TIMEOUT_AMONG_S
         limits = aiohttp.ClientTimeout(total=timeout_s, sock_connect=min(connect_s, timeout_s / 2))
-        url = self._urls.get(endpoint, endpoint)
-        who = self._credentials.headers() if with_token and url == endpoint else {}
         try:
-            async with self._session.request(
-                method,
-                URL(url + target, encoded=True),
-                headers={**_PLAIN, **who, **headers},
-                ssl=self._credentials.context() if url.startswith("https:") else True,
-                data=body or None,
-                timeout=limits,
-                allow_redirects=False,
-            ) as response:
+            async with self._request(endpoint, method, target, limits, headers, body, with_token) as response:
                 return NodeAnswer(response.status, response.headers, await response.read(), endpoint)
         except TimeoutError as error:
             why = f"no answer within {timeout_s:.2g} s"
             raise ReadTimedOut(why) if method in READS else OutcomeUnknown(why) from error
         except aiohttp.ClientError as error:
             raise _lost(method, str(error) or type(error).__name__) from error
+
+    def stream(
+        self, endpoint: str, target: str, headers: Mapping[str, str], silence_s: float
+    ) -> AbstractAsyncContextManager[aiohttp.ClientResponse]:
+        """A GET whose answer has no end. Raises what aiohttp does, too."""
+        limits = aiohttp.ClientTimeout(sock_connect=CONNECT_TIMEOUT_S, sock_read=silence_s)
+        return self._request(endpoint, "GET", target, limits, headers, b"", with_token=True)
+
+    def _request(
+        self,
+        endpoint: str,
+        method: str,
+        target: str,
+        limits: aiohttp.ClientTimeout,
+        headers: Mapping[str, str],
+        body: bytes,
+        with_token: bool,
+    ) -> AbstractAsyncContextManager[aiohttp.ClientResponse]:
+        url = self._urls.get(endpoint, endpoint)
+        who = self._credentials.headers() if with_token and url == endpoint else {}
+        return self._session.request(
+            method,
+            URL(url + target, encoded=True),
+            headers={**_PLAIN, **who, **headers},
+            ssl=self._credentials.context() if url.startswith("https:") else True,
+            data=body or None,
+            timeout=limits,
+            allow_redirects=False,
+        )
 
 
 def _lost(method: str, why: str) -> KvstoreError:

@@ -149,7 +149,7 @@ class Nodes:
         Raises what Connections do.
         """
         self._connections = Connections(endpoints, credentials)
-        self.endpoints = self._connections.endpoints
+        self.endpoints, self.stream = self._connections.endpoints, self._connections.stream
         self.is_patient, self.random = is_patient, source or random.Random()
         self._routing = routing and len(self.endpoints) > 1
         self._router: Router | None = None

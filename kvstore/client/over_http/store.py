@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Awaitable, Iterable, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -18,7 +18,8 @@ from msgspec import convert
 from kvstore.addresses import parse_endpoints
 from kvstore.client import values
 from kvstore.client.credentials import NOBODY, Credentials
-from kvstore.client.over_http import answers, sessions
+from kvstore.client.events import News
+from kvstore.client.over_http import answers, sessions, watching
 from kvstore.client.over_http.answers import Reader, Result, error_of_fields
 from kvstore.client.over_http.connections import NodeAnswer
 from kvstore.client.over_http.nodes import AppliedBefore, Nodes, Request
@@ -157,6 +158,10 @@ class HttpStore:
         """A part of the keys with this prefix."""
         query = query_of(terms, prefix=prefix or None, values="true" if with_values else None, after=after, limit=limit)
         return await self._answered(Request("GET", LISTING, query), terms.timeout_s, answers.page_of)
+
+    def changes(self, prefix: str, after: str | None, *, with_values: bool) -> AsyncGenerator[News]:
+        """From one node after the other."""
+        return watching.changes(self._nodes, prefix, after, with_values, self.timeout_s)
 
     async def batch(self, operations: Sequence[values.Operation], terms: Terms) -> Results:
         """One result for each, in order."""

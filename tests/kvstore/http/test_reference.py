@@ -97,6 +97,7 @@ def test_every_command_of_the_page_is_answered_as_it_says(tmp_path: Path) -> Non
     with ClusterHarness(tmp_path / "nodes") as cluster:
         for command, status, shown in examples:
             here = command.replace("http://127.0.0.1:7001", cluster.endpoints[0])
+            here = here.replace("curl -N", "curl --head")  # a stream has no end
             environment = {"PATH": "/usr/local/bin:/usr/bin:/bin", "CURL_HOME": str(tmp_path), "TOKEN": token}
             told = subprocess.run([shell, "-c", here], env=environment, capture_output=True, text=True, check=True)
             assert told.stdout == status, f"{command}\n{body.read_text()}"

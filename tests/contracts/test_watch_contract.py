@@ -1,0 +1,105 @@
+"""Watches: a file and a cluster give the same. Of five nodes the one that is asked holds only some of the keys."""
+
+from __future__ import annotations
+
+import asyncio
+import pickle
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+import kvstore
+from kvstore import Client, Compare, Delete, Event, Get, Incr, Put, Watch
+from tests.cluster.harness import ClusterHarness
+
+
+@pytest.fixture(scope="module", params=["file", pytest.param("nodes", marks=pytest.mark.cluster)])
+def db(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Client]:
+    folder = tmp_path_factory.mktemp("watch")
+    if request.param == "file":
+        with kvstore.open(folder / "app.db", timeout=30) as client:
+            yield client
+    else:
+        with ClusterHarness(folder, 5) as cluster, kvstore.connect(cluster.endpoints, timeout=30) as client:
+            yield client
+
+
+def take(watch: Watch, count: int = 1) -> list[Event]:
+    events = []
+    for _ in range(count):
+        events.append(watch.next(30))
+        assert events[-1] is not None, events
+    return events
+
+
+def kinds(watch: Watch, count: int = 1) -> set[tuple[str, str]]:
+    return {(event.kind, event.key) for event in take(watch, count)}
+
+
+def test_each_write_is_an_event(db: Client) -> None:
+    with db.watch("a/", values=True) as watch, db.watch("a/é") as bare:
+        for level in ("strong", "weak", "eventual"):
+            for value in (b"text\n\n", b"\xff", b"", b"large" * 100_000):
+                db.put("a", "beside it")
+                written = db.put(f"a/é {level}", value, consistency=level)
+                (event,) = take(watch)
+                assert event == Event(written.key, "put", written.version, value, event.id)
+        deleted = db.delete("a/é strong")
+        assert [(event.kind, event.version) for event in take(watch)] == [("delete", deleted.version)]
+        assert take(bare)[0].value is None
+        db.batch([Put(f"a/{number}", "1") for number in range(50)])
+        assert kinds(watch, 50) == {("put", f"a/{number}") for number in range(50)}
+        db.txn([Incr("a/1"), Delete("a/2")])
+        assert kinds(watch, 2) == {("put", "a/1"), ("delete", "a/2")}
+
+
+def test_what_changes_nothing_is_no_event(db: Client) -> None:
+    db.put("b/there", "1", w="all")
+    with db.watch("") as watch:
+        with pytest.raises(kvstore.ConditionFailed):
+            db.txn([Put("b/there", "2"), Put("b/new", "2")], [Compare("b/z", exists=True)])
+        db.txn([Get("b/there"), Get("b/none")])
+        with db.lock("b") as lock:
+            db.get("b/there", fence=lock)
+            db.get("b/fenced", fence=lock)
+        db.put("b/last", "")
+        assert kinds(watch) == {("put", "b/last")}
+
+
+def test_an_expiry_is_an_event_though_nobody_reads(db: Client) -> None:
+    with db.watch("c/") as watch:
+        written = db.put("c/brief", "", ttl=0.2)
+        event = next(event for event in watch if event.kind != "put")
+        assert (event.kind, event.version) == ("expire", written.version)
+
+
+def test_it_goes_on_behind_an_id_or_reads_anew(db: Client) -> None:
+    with db.watch("d/") as watch:
+        db.put("d/1", "")
+        (last,) = take(watch)
+    db.put("d/2", "")
+    db.delete("d/1")
+    with db.watch("d/", after=last.id) as watch:
+        assert (kinds(watch, 2), watch.resets) == ({("put", "d/2"), ("delete", "d/1")}, 0)
+    with db.watch("d/", after="no id\n") as watch:
+        assert (kinds(watch), watch.resets) == ({("put", "d/2")}, 1)
+    with db.watch("d/", initial=True) as watch:
+        assert kinds(watch) == {("put", "d/2")}
+
+
+def test_closing_ends_the_loop_of_another_thread(db: Client) -> None:
+    with ThreadPoolExecutor() as pool, db.watch("e/") as watch:
+        seen = pool.submit(list, watch)
+        assert watch.next(0.01) is None
+    assert seen.result() == []
+
+
+async def test_a_wait_that_is_cancelled_loses_nothing(db: Client) -> None:
+    async with pickle.loads(pickle.dumps(db)) as client:
+        watch = await client.watch("f/")
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(anext(watch), 0.01)
+        await client.put("f/1", "")
+        assert (await anext(watch)).key == "f/1"
+    assert [event async for event in watch] == []
