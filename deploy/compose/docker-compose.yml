@@ -38,7 +38,11 @@ services:
     build:
       context: ../..
       target: runtime
-      args: [PYTHON_IMAGE, PIP_INDEX_URL, PIP_EXTRA_INDEX_URL, PIP_TRUSTED_HOST]
+      args:
+        PYTHON_IMAGE: ${PYTHON_IMAGE:-python:3.11-slim-bookworm}
+        PIP_INDEX_URL:
+        PIP_EXTRA_INDEX_URL:
+        PIP_TRUSTED_HOST:
     user: "0:0"
     cap_add: [CHOWN, DAC_OVERRIDE]
     network_mode: none
