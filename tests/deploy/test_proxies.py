@@ -103,9 +103,12 @@ class Door:
         self._tls = ssl.create_default_context(cafile=self.authority.cert)
         self.kept = http.client.HTTPSConnection("127.0.0.1", self.port, timeout=ANSWER_TIMEOUT_S, context=self._tls)
 
-    def ask(self, who: str, method: str, path: str, body: str | None = None) -> tuple[int, str]:
+    def begin(self, who: str, method: str, path: str, body: str | None) -> None:
         headers = {"Authorization": f"Bearer {self.tokens[who]}"} if who else {}
         self.kept.request(method, path, body, headers | {"Content-Type": "application/json"})
+
+    def ask(self, who: str, method: str, path: str, body: str | None = None) -> tuple[int, str]:
+        self.begin(who, method, path, body)
         answer = self.kept.getresponse()
         return answer.status, answer.read().decode()
 
@@ -196,6 +199,20 @@ def test_keys_come_through_as_they_are(proxy: Door, node: Door) -> None:
 
     assert proxy.ask("alice", "PUT", path, "odd")[0] == 200
     assert node.ask("alice", "GET", path) == (200, "odd")
+
+
+def test_who_hangs_up_leaves_the_line_for_a_lock(proxy: Door, node: Door) -> None:
+    path, wish = f"/v1/locks/{next(NUMBERS)}", json.dumps({"owner": "a", "ttl": "1h", "wait": "10m"})
+    assert node.ask("root", "POST", path, wish)[0] == 201
+
+    def waiters() -> int:
+        return int(json.loads(node.ask("root", "GET", path)[1])["waiters"])
+
+    waiter = Door(proxy.port, proxy.authority, proxy.tokens)
+    with closing(waiter.kept):
+        waiter.begin("root", "POST", path, wish)
+        wait_until(waiters, "the client to stand in line")
+    wait_until(lambda: not waiters(), "the node to hear that it has gone")
 
 
 @pytest.mark.parametrize("case", WELL_FORMED)
