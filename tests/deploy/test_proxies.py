@@ -210,6 +210,7 @@ def test_who_hangs_up_leaves_the_line_for_a_lock(proxy: Door, node: Door) -> Non
 
     waiter = Door(proxy.port, proxy.authority, proxy.tokens)
     with closing(waiter.kept):
+        waiter.check_others()  # with something unread it would end with a reset, which is easier to notice
         waiter.begin("root", "POST", path, wish)
         wait_until(waiters, "the client to stand in line")
     wait_until(lambda: not waiters(), "the node to hear that it has gone")
