@@ -204,6 +204,7 @@ class Transactions:
             if (not is_overdue and await self._is_running(attempt)) or line.holder != attempt:
                 line.looked_after(attempt, is_over=False)
                 return
+            line.turn_away(attempt.slot)
             propose = partial(self._propose, deadline_s=self._now_s() + RESOLVE_S)
             is_resolved = await transaction.resolve(attempt, line.key, propose)
             self.resolved += is_resolved

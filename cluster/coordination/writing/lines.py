@@ -48,6 +48,13 @@ class Line(Watched):
             self.patience_s = NEVER
             self._lines.look_after(self, self.holder)
 
+    def turn_away(self, slot: int) -> None:
+        """That coordinator seems gone: each of its locks would hold the key in vain. If it lives, it asks again."""
+        its = [write for write in self.waiting if _is_lock_of(write, slot)]
+        self.waiting = deque(write for write in self.waiting if not _is_lock_of(write, slot))
+        for write in its:
+            tell(write, BUSY)
+
     def looked_after(self, holder: Attempt, *, is_over: bool) -> None:
         """is_over: whether there is no reason to watch that intent any longer."""
         if self.holder == holder and is_over:
@@ -117,6 +124,10 @@ class Lines:
 
 def _change_of(write: Write) -> object:
     return write[0].changes[write[1]][1]
+
+
+def _is_lock_of(write: Write, slot: int) -> bool:
+    return isinstance(change := _change_of(write), Lock) and change.attempt.slot == slot
 
 
 def _holds_others(write: Write) -> bool:
