@@ -103,6 +103,8 @@ def features(seed: int) -> list[str]:
         "values that expire": options.expiring,
         "locks": options.lockers,
         "fenced writes": options.lockers and options.fenced,
+        "edits and transactions": options.transactors,
+        "repeated requests": options.repeated,
         "votes": options.voters,
         "bursts of writes to one key": options.bursts,
         "batches": options.batches,

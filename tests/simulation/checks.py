@@ -99,7 +99,9 @@ def judge(world: World) -> None:
         _versions_are_values(world, key, operations)
         _nothing_acknowledged_is_lost(world, key, operations)
         _fences_hold(world, key, operations)
-    _is_linearizable(world)
+    world.ledger.judge(world.journal.operations)
+    if world.journal.operations:
+        _is_linearizable(world)
 
 
 def _is_linearizable(world: World) -> None:

@@ -236,7 +236,7 @@ class Client:
         outcome = await self.ask(host, lambda node: node.read(request), timeout_s)
         if isinstance(outcome, Found):
             record = outcome.record
-            value = _text(record.value) if record is not None else None
+            value = text_of(record.value) if record is not None else None
             operation.version = record.origin if record is not None else 0
             self._end(operation, host, "ok", value)
             if level is Level.STRONG and record is not None:
@@ -263,7 +263,7 @@ class Client:
         found = {entry.key.decode(): entry.record for entry in outcome.entries}
         for operation in operations:
             record = found.get(operation.key)
-            self._end(operation, host, "ok", _text(record.value) if record is not None else None)
+            self._end(operation, host, "ok", text_of(record.value) if record is not None else None)
 
     async def cas(self, process: str, host: int, key: str) -> None:
         """Over what was read, or where there is nothing."""
@@ -511,7 +511,8 @@ async def _written_together(node: ClusterNode, requests: Sequence[WriteRequest])
     return [outcomes[place] for place in range(len(requests))]
 
 
-def _text(value: bytes | None) -> str | None:
+def text_of(value: bytes | None) -> str | None:
+    """A value as the journal has it."""
     return None if value is None else value.decode().rstrip()
 
 

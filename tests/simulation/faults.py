@@ -11,6 +11,7 @@ import sys
 from collections.abc import Callable, Collection, Generator, Iterable
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
+from functools import partial
 from time import process_time
 from typing import Any
 from unittest.mock import patch
@@ -28,6 +29,7 @@ from kvstore.cluster.membership.topology import Move, Phase, Topology
 from kvstore.cluster.moving.register import Cell, TopologyRegister
 from kvstore.cluster.protocol.acceptor import Acceptor, newest
 from kvstore.cluster.protocol.changes import Put
+from kvstore.cluster.protocol.intents import Attempt, Decision, Lock, Unlock, decision_of
 from kvstore.cluster.protocol.messages import Accept, Accepted, Answer, Lost
 from kvstore.cluster.protocol.prepared import Prepared, PreparedBallots
 from kvstore.cluster.protocol.proposer import Proposer
@@ -42,9 +44,12 @@ from kvstore.cluster.replica.key_filter import KeyFilter
 from kvstore.cluster.replica.replica import Replica
 from kvstore.cluster.replica.whole_partitions import WholePartitions
 from kvstore.cluster.requests import Unavailable
+from kvstore.cluster.transactions.outcomes import TransactionRequest
+from kvstore.cluster.transactions.transaction import Propose, Transaction
+from kvstore.cluster.transactions.transactions import DECISIONS, Transactions
 from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record, ReplicaState
-from tests.simulation import scenes
+from tests.simulation import coordinators, scenes
 from tests.simulation.journal import Violation
 from tests.simulation.loop import WALL_START_MS
 from tests.simulation.options import Options
@@ -309,6 +314,39 @@ _AMNESIA = replace(
     lost=0.05,
     clock_offset_max_s=1.0,
 )
+
+# -- transactions ------------------------------------------------------------------------------------------------
+
+_DEALS = replace(coordinators.QUIET, transactors=5, keys=2, duration_s=2.0, think_s=0.1, delay_s=0.003)
+
+
+class _DropsReadLocks(Transaction):
+    def __init__(self, request: TransactionRequest, attempt: Attempt, propose: Propose) -> None:
+        written = {key for key, edit in request.edits if edit.writes}
+
+        async def propose_and_drop(steps: Any) -> Any:
+            outcomes = await propose(steps)
+            await propose([(key, Unlock(attempt)) for key, step in steps if type(step) is Lock and key not in written])
+            return outcomes
+
+        super().__init__(request, attempt, propose_and_drop)
+
+    async def confirm(self) -> None:
+        """It would notice."""
+
+
+async def _presume_abort(attempt: Attempt, key: bytes, propose: Propose) -> bool:
+    await propose([(key, Unlock(attempt))])
+    return True
+
+
+def _forget_aborts(record: Record | None) -> Decision:
+    return structs.replace(decision_of(record), aborted=())
+
+
+def _register_by_chance(self: Transactions, request: TransactionRequest) -> bytes:
+    return DECISIONS + self._context.random.randbytes(16).hex().encode()
+
 
 FAULTS = (
     Fault(
@@ -581,6 +619,58 @@ FAULTS = (
         "their room is never given back",
         lambda: [patch.object(WholePartitions, "drop", _drop_nothing)],
         _MOVING,
+    ),
+    Fault(
+        "read-lock-dropped-early",
+        "a key that is only read stays locked until all others are",
+        "write skew, and snapshots of half a transfer",
+        lambda: [patch("kvstore.cluster.transactions.transaction.Transaction", _DropsReadLocks)],
+        _DEALS,
+    ),
+    Fault(
+        "decision-forgotten",
+        "the verdict of a coordinator that has crashed is found in its register",
+        "half a transaction is applied",
+        lambda: [patch("kvstore.cluster.transactions.transaction.resolve", _presume_abort)],
+        coordinators.QUIET,
+        partial(coordinators.block_nobody, fate="killed", steps=range(7, 10)),
+    ),
+    Fault(
+        "late-prepare",
+        "a verdict commits the very intents that it names",
+        "a lock that comes again, late, is applied a second time",
+        lambda: [patch.object(Unlock, "commits", lambda unlock, _: unlock.committed != NONE)],
+        coordinators.QUIET,
+        coordinators.lock_again,
+    ),
+    Fault(
+        "commit-after-abort",
+        "an attempt that somebody has aborted can't give the verdict",
+        "a coordinator that was paused acknowledges what is not applied",
+        lambda: [patch("kvstore.cluster.protocol.intents.decision_of", _forget_aborts)],
+        coordinators.QUIET,
+        partial(coordinators.block_nobody, fate="paused", steps=range(6, 7)),
+    ),
+    Fault(
+        "repetition-not-recognised",
+        "all attempts of a request with a name have one register",
+        "it is applied twice",
+        lambda: [patch.object(Transactions, "_register_of", _register_by_chance)],
+        replace(_DEALS, repeated=1.0),
+    ),
+    Fault(
+        "edit-handed-over-twice",
+        "an edit that may have reached its primary goes to no other",
+        "it is applied twice",
+        lambda: [patch("kvstore.cluster.coordination.writing.forwarding.Edit", Put)],
+        replace(_DEALS, broken=0.02),
+    ),
+    Fault(
+        "at-least-not-looked-at",
+        "a read waits for the version that its session has seen",
+        "a client does not see its own write",
+        lambda: [patch("kvstore.cluster.node.read_at_least", lambda _, coordinator, asked: coordinator.read(asked))],
+        replace(_DEALS, partitions_rate=1.0),
     ),
 )
 BY_NAME = {fault.name: fault for fault in FAULTS}

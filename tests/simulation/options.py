@@ -46,6 +46,10 @@ class Options:
     late_holders: float = 0.0
     """Share of the holders that go on writing when their lease is over."""
     voters: int = 0
+    transactors: int = 0
+    """So many more clients use edits and transactions; where there are any, every other holder of locks does."""
+    repeated: float = 0.0
+    """Share of their requests that have a name, and may be sent again to any node."""
 
     # the network
     delay_s: float = 0.0005
@@ -101,6 +105,8 @@ class Options:
     purge_after_s: float = 180.0
     hasty_floors: bool = False
     """Raises floors every second or so, to a few seconds ago: their safety must not rest on time."""
+    sweep_every_s: float = 600.0
+    """How often a node looks for decisions that were left open."""
 
     # members
     operators: int = 0
@@ -132,7 +138,22 @@ class Options:
 
 
 def draw(seed: int) -> Options:
-    """The options of a seed. Half of all change their members."""
+    """The options of a seed. A third of all have transactions, in the place of some of their clients."""
+    options, random = _of_single_keys(seed), Random(f"transactions of {seed}")
+    if seed % 3 != 1:
+        return options
+    return replace(
+        options,
+        clients=options.clients // 2,
+        transactors=random.randint(2, 4),
+        repeated=random.choice((0.0, 0.3, 0.8)),
+        sweep_every_s=random.choice((2.0, 10.0)),
+        move_bytes_per_s=options.move_bytes_per_s * 40,  # each decision is a row
+    )
+
+
+def _of_single_keys(seed: int) -> Options:
+    """Half of all change their members."""
     random = Random(f"members of {seed}")
     options = replace(_of_fixed_members(seed), restarts_rate=random.choice((0.0, 0.0, 0.0, 0.3)))
     if random.random() < 0.5:

@@ -27,6 +27,11 @@ QUICK = (
     "two-commits-at-once",
     "abort-after-the-last-step",
     "abort-beside-the-last-step",
+    "read-lock-dropped-early",
+    "decision-forgotten",
+    "late-prepare",
+    "commit-after-abort",
+    "repetition-not-recognised",
 )
 """Each is caught within a few seeds; by which of them changes with every message that is added to the protocol."""
 

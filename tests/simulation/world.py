@@ -18,6 +18,7 @@ import sys
 from collections.abc import Awaitable, Callable
 from contextlib import ExitStack
 from dataclasses import dataclass, field
+from itertools import cycle, islice
 from random import Random
 from time import process_time
 from typing import Any
@@ -27,6 +28,7 @@ import structlog
 
 from kvstore.cluster.membership.fitness import Bar
 from kvstore.cluster.membership.topology import Topology, form
+from kvstore.cluster.protocol.intents import DECISION_TYPE, Applied, decision_of, intent_of
 from kvstore.cluster.protocol.messages import Accept, AcceptMany, Request, UnderEpoch
 from kvstore.storage.ballot import NONE
 from kvstore.storage.engine import Batch
@@ -36,12 +38,14 @@ from tests.simulation.checks import Locks, Votes, judge
 from tests.simulation.clients import Client, Holder, Voter
 from tests.simulation.epochs import Epochs
 from tests.simulation.journal import Journal, Violation
+from tests.simulation.ledger import Ledger
 from tests.simulation.loop import SimulationLoop, own_life
 from tests.simulation.machine import CLUSTER_NAME, PLENTY_BYTES, Machine
 from tests.simulation.network import ADDRESS, FIRST_PORT, Network, Weather, host_of
 from tests.simulation.operators import Operator
 from tests.simulation.options import Options, draw
 from tests.simulation.trace import Trace
+from tests.simulation.transactors import TransactingHolder, Transactor
 from tests.simulation.trouble import Trouble
 from tests.storage.memory_engine import MemoryFolder
 
@@ -114,7 +118,7 @@ class World:
         for machine in self.machines:
             machine.told, machine.entered = self._committed, self._entered
         self.network.asked = self._asked
-        self.locks, self.votes = Locks(), Votes()
+        self.locks, self.votes, self.ledger = Locks(), Votes(), Ledger()
         self.forgotten: list[tuple[float, int, bytes | None]] = []
         """When which node lost its memory: of one key, or of all."""
         self._random = random
@@ -207,6 +211,8 @@ class World:
             self._note_value(note, key, record)
 
     def _note_value(self, values: dict[tuple[str, int], str], key: bytes, record: Record | None) -> None:
+        if (intent := intent_of(record)) is not None:
+            record = intent.after
         if record is None or record.value is None or key[0] == 0:
             return
         text = record.value.decode().rstrip()
@@ -224,11 +230,13 @@ class World:
         self.load_ends_s = self.trouble_ends_s = self.loop.time() + options.duration_s
         self.load_ends_s += 1.0
         trouble = self.trouble = Trouble(self, self._random.getrandbits(64))
+        holders = islice(cycle((Holder, TransactingHolder if options.transactors else Holder)), options.lockers)
         some: list[Client] = [
             *(Client(self, f"c{number}", self._random.getrandbits(64)) for number in range(options.clients)),
-            *(Holder(self, f"h{number}", self._random.getrandbits(64)) for number in range(options.lockers)),
+            *(holder(self, f"h{number}", self._random.getrandbits(64)) for number, holder in enumerate(holders)),
             *(Voter(self, f"v{number}", self._random.getrandbits(64)) for number in range(options.voters)),
             *(Operator(self, f"o{number}", self._random.getrandbits(64)) for number in range(options.operators)),
+            *(Transactor(self, f"t{number}", self._random.getrandbits(64)) for number in range(options.transactors)),
         ]
         await self._all_of([*(client.run() for client in some), *trouble.works(), self._heal_later()])
         healed_s = self.loop.time()
@@ -258,11 +266,12 @@ class World:
         await asyncio.sleep(self.trouble_ends_s - self.loop.time())
         self.trace.note(self.loop.time(), "-- all is well from now on")
         while self.loop.time() < self.load_ends_s + 0.5:  # what trouble had begun may still end
-            self._heal()
+            self.heal()
             await asyncio.sleep(0.1)
-        self._heal()
+        self.heal()
 
-    def _heal(self) -> None:
+    def heal(self) -> None:
+        """Ends all trouble that is there now."""
         self.network.heal_all()
         for machine in self.machines:
             machine.clock.skew_ms = machine.right_skew_ms
@@ -289,9 +298,10 @@ class World:
             if process is None:
                 machine.start()  # a commit that had been doomed while all was not well
                 return f"{machine.name} does not run"
-        return self._what_members_do() or self._what_moves() or self._what_differs()
+        return self.what_members_do() or self._what_moves() or self._what_differs()
 
-    def _what_members_do(self) -> str:
+    def what_members_do(self) -> str:
+        """Of members that all run; empty when they are fit and idle."""
         for machine in self.members:
             process = machine.process
             if not process.is_serving:
@@ -340,6 +350,8 @@ class World:
             }
             if counted and (len(counted) < len(slots) or any(one != counted[slots[0]] for one in counted.values())):
                 return f"the replicas of {key!r} differ: {held}, floor {floor}"
+            if any(one.content_type == DECISION_TYPE and decision_of(one).is_needed for one in counted.values()):
+                return f"the decision {key!r} is not closed"
         return ""
 
     def _held(self, slot: int, key: bytes) -> Record | None:
@@ -364,6 +376,10 @@ class World:
                 operation = await reader.read("last", machine.host, key, timeout_s=LAST_READ_S)
                 if operation.outcome != "ok":
                     raise Violation(f"{key} can't be read through {machine.name} though all is well")
+        if self.ledger.deals:
+            told = await Transactor(self, "last", 0).snapshot("last", LAST_READ_S)
+            if not isinstance(told, Applied):
+                raise Violation(f"the accounts can't be read though all is well: {told}")
 
     def fail_if_caught(self) -> None:
         """Whatever a callback or a task raised is a fault of the code."""
@@ -394,6 +410,7 @@ def run_seed(seed: int, options: Options | None = None, *, tells: bool = False, 
         stack.enter_context(patch("kvstore.node.joining._peers_told_at", _nobody_speaks_http))
         stack.enter_context(patch("kvstore.cluster.moving.pace.STEP_ROWS", 2))  # so that few keys are many steps
         stack.enter_context(patch("kvstore.cluster.moving.stream.LISTED_PER_STEP", 1))
+        stack.enter_context(patch("kvstore.cluster.transactions.transactions.SWEEP_EVERY_S", options.sweep_every_s))
         if options.hasty_floors:
             stack.enter_context(patch("kvstore.cluster.repair.floors.raising.PASS_S", 1.0))
             stack.enter_context(patch("kvstore.cluster.repair.floors.raising.ASK_OTHERS_EVERY", 3))
@@ -432,7 +449,7 @@ def run_seed(seed: int, options: Options | None = None, *, tells: bool = False, 
     )
 
 
-async def _nobody_speaks_http(address: object) -> list[Any]:
+async def _nobody_speaks_http(*_: object) -> list[Any]:
     return []
 
 

@@ -1,0 +1,109 @@
+"""What must be true of edits and transactions, beyond what checks.py says of each key for itself."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+from graphlib import CycleError, TopologicalSorter
+from itertools import pairwise
+
+from kvstore.cluster.protocol.edits import Add, Append, Edit, Failed, Get
+from kvstore.cluster.protocol.intents import Applied
+from tests.simulation.journal import Operation, Violation, is_write
+
+ACCOUNTS, LOGS, OVERDRAFT = (b"account0", b"account1", b"account2"), (b"log0", b"log1"), 20
+SNAPSHOT = [(key, Edit(Get())) for key in (*ACCOUNTS, *LOGS)]
+TIME = b""
+Span = tuple[object, bytes, float, float]
+"""Who, on which scale, from where to where. A key's scale has the write of version v at 2v, and its readers at 2v+1."""
+
+
+@dataclass(eq=False)
+class Deal:
+    """One request, however often it was sent."""
+
+    client: str
+    edits: Sequence[tuple[bytes, Edit]]
+    start: float
+    end: float = 0.0
+    answer: Applied | Failed | None = None
+    is_in_doubt: bool = True
+
+    def answered(self, answer: Applied | Failed, moment: float) -> None:
+        """Raises Violation where a repetition is told something else."""
+        if self.answer is None:
+            self.answer, self.end = answer, moment
+        elif answer != self.answer:
+            raise Violation(f"a repeated request has two answers: {self}, and {answer}")
+
+
+@dataclass
+class Ledger:
+    """All of a run."""
+
+    deals: list[Deal] = field(default_factory=list)
+
+    def judge(self, operations: Sequence[Operation]) -> None:
+        """Raises Violation."""
+        applied = [deal for deal in self.deals if isinstance(deal.answer, Applied)]
+        for deal in applied:
+            if deal.edits == SNAPSHOT:
+                self._judge_snapshot(deal)
+        if applied:
+            _have_one_order([*_spans_of_deals(applied), *_spans_of_operations(operations)])
+
+    def _judge_snapshot(self, snapshot: Deal) -> None:
+        """The logs have each line once, where its writer was told; the accounts have just the transfers of those."""
+        values = [result.told.value if result.told else b"" for result in snapshot.answer.results]
+        shown, due = dict(zip((*ACCOUNTS, *LOGS), values, strict=True)), dict.fromkeys(ACCOUNTS, 0)
+        for deal in self.deals:
+            log, last = deal.edits[-1]
+            if not isinstance(last.action, Append):
+                continue
+            line, is_applied = last.action.value, isinstance(deal.answer, Applied)
+            times = shown[log].count(line)
+            if not (is_applied and deal.end < snapshot.start) <= times <= (is_applied or deal.is_in_doubt):
+                raise Violation(f"applied {times} times by {snapshot.start:.4f}: {deal}")
+            if times and is_applied and not shown[log][: deal.answer.results[-1].size].endswith(line):
+                raise Violation(f"a line is not where its writer was told: {deal}")
+            for key, edit in deal.edits:
+                if isinstance(edit.action, Add):
+                    due[key] += times * int(edit.action.by)
+        if (balances := {key: int(shown[key] or 0) for key in ACCOUNTS}) != due or min(due.values()) < -OVERDRAFT:
+            raise Violation(f"the accounts have {balances} at {snapshot.start:.4f}, and by the logs {due}")
+
+
+def _spans_of_deals(deals: Sequence[Deal]) -> Iterator[Span]:
+    for deal in deals:
+        yield deal, TIME, deal.start, deal.end
+        for (key, edit), result in zip(deal.edits, deal.answer.results, strict=True):
+            if edit.writes or result.told:
+                place = 2 * result.origin + (not edit.writes)
+                yield deal, key, place, place
+
+
+def _spans_of_operations(operations: Sequence[Operation]) -> Iterator[Span]:
+    for one in operations:
+        if one.outcome == "ok" and one.version and not one.kind.startswith("weak") and (is_write(one) or one.seen):
+            name, place = repr(one), 2 * one.version + (not is_write(one))
+            yield name, TIME, one.start, one.end
+            yield name, one.key.encode(), place, place
+
+
+def _have_one_order(spans: Sequence[Span]) -> None:
+    """Strict serializability: one order agrees with the time, and with the versions of every key."""
+    graph, scales = TopologicalSorter(), defaultdict(set)
+    for who, scale, first, last in spans:
+        before, after = (scale, first, 0), (scale, last, 1)
+        graph.add(who, before)
+        graph.add(after, who)
+        scales[scale] |= {before, after}
+    for marks in scales.values():
+        for earlier, later in pairwise(sorted(marks)):
+            graph.add(later, earlier)
+    try:
+        graph.prepare()
+    except CycleError as error:
+        circle = "\n".join(f"  {who}" for who in error.args[1] if not isinstance(who, tuple))
+        raise Violation(f"not serializable, each of these comes before the next:\n{circle}") from None
