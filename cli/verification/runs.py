@@ -18,14 +18,16 @@ from kvstore.cli.errors import CommandFailed, ExitCode
 from kvstore.cli.output import note, print_table
 from kvstore.cli.progress import Progress
 from kvstore.cli.verification.verdicts import judge_aloud, show_judgement
-from kvstore.client.over_http.nodes import Nodes
+from kvstore.client.over_http.nodes import LOOK_TIMEOUT_S, Nodes
+from kvstore.errors import KvstoreError
 from kvstore.local_cluster import ClusterFailed
-from kvstore.paths import WHOAMI
+from kvstore.paths import TXN, WHOAMI
 from kvstore.verify.faults.fault import Fault
 from kvstore.verify.faults.schedule import chosen_kinds
 from kvstore.verify.history import History, Outcome
-from kvstore.verify.runs import Plan, Result, Watcher, run_local, run_on_nodes
+from kvstore.verify.runs import NEWER, Plan, Result, Watcher, run_local, run_on_nodes
 from kvstore.verify.verdict import Verdict
+from kvstore.verify.workloads.worker import posting
 
 NEEDS_COPIES = "convergence"
 
@@ -86,6 +88,7 @@ async def _against(plan: Plan, endpoints: Sequence[str], watcher: Watcher) -> Re
         sightings = await ask_each(nodes, nodes.endpoints)
         if closed := [one.address for one in sightings if one.overview.get("authentication")]:
             _require_rights(plan, (await nodes.look(WHOAMI, only=closed[0]))["allow"])
+        plan = await _without_lacking(plan, nodes, [one.address for one in sightings if one.overview], watcher)
     silent = [f"{one.address} does not answer: {one.ready}" for one in sightings if not one.overview]
     if len(silent) == len(sightings):
         raise nobody_among(sightings)
@@ -96,6 +99,20 @@ async def _against(plan: Plan, endpoints: Sequence[str], watcher: Watcher) -> Re
         plan = replace(plan, workloads=[name for name in plan.workloads if name != NEEDS_COPIES])
     named = {str(one.overview.get("node", one.address)): one.address for one in sightings}
     return await run_on_nodes(plan, named, watcher)
+
+
+async def _without_lacking(plan: Plan, nodes: Nodes, addresses: Sequence[str], watcher: Watcher) -> Plan:
+    """Without the workloads that a node of an older version would refuse, or misunderstand."""
+    newer = [kind.name for kind in NEWER if kind.name in plan.workloads]
+    probe = posting(TXN, {"operations": [{"op": "get", "key": plan.prefix + name} for name in "ab"]})
+    for address in addresses if newer else ():
+        try:
+            await nodes.ask(replace(probe, only=address), LOOK_TIMEOUT_S)
+        except KvstoreError as error:
+            if error.status == 404 or error.code == "not-yet-supported":
+                watcher.say(f"left out, since a node runs an older version that lacks them: {', '.join(newer)}")
+                return replace(plan, workloads=[name for name in plan.workloads if name not in newer])
+    return plan
 
 
 def _require_rights(plan: Plan, allowed: Iterable[str]) -> None:

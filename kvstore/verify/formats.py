@@ -53,6 +53,9 @@ _CLAIMS: Final = _Rule(
     lambda value: isinstance(value, list) and all(claim in (MONOTONIC_READS, READ_YOUR_WRITES) for claim in value),
     f"a list of {MONOTONIC_READS} and {READ_YOUR_WRITES}",
 )
+_BALANCES: Final = _Rule(
+    lambda value: isinstance(value, dict) and all(map(_WHOLE.fits, value.values())), "whole numbers by account"
+)
 _LEVEL: Final = _Rule(lambda value: value in list(Level), f"one of {', '.join(Level)}")
 _PROCESS: Final = _Rule(lambda value: type(value) in (str, int), "a text or a whole number")
 
@@ -80,16 +83,21 @@ _ASKED: Final[Mapping[str, _Needs]] = {
     Kind.INCREMENT: {("value",): _NUMBER},
     Kind.ACQUIRE: {("ttl", "value"): _DURATION},
     Kind.FENCED_PUT: {**_VALUE, ("lock",): _TEXT, **_FENCE},
+    Kind.TRANSFER: {**_VALUE, ("from",): _TEXT, ("to",): _TEXT, ("amount",): _WHOLE},
+    Kind.REPEAT: {("value",): _TEXT},
 }
 """Of an invocation, by operation."""
 _TOLD: Final[Mapping[str, _Needs]] = {
     Kind.READ: {("value", "version"): _ANY},
     Kind.READ_ALL: {("value",): _LIST},
+    Kind.AUDIT: {("value",): _LIST, ("balances",): _BALANCES},
     Kind.COUNT: {("value",): _NUMBER},
     Kind.ACQUIRE: {("fence", "value"): _WHOLE},
     **dict.fromkeys((Kind.VOTE, Kind.RESULT), _VALUE),
 }
 """Of an `ok`."""
+_NUMBERS: Final[Mapping[str, tuple[str, ...]]] = {Kind.INCREMENT: ("sum", "max"), Kind.AUDIT: ("min",)}
+"""Fields that may be left out, by operation."""
 _NOTHING: Final[_Needs] = {}
 
 
@@ -104,6 +112,8 @@ def understand(event: Mapping[str, Any], before: Collector) -> dict[str, Any]:
         _need(event, _CALL)
     if "op" in event:
         plain["op"] = _named(event["op"], "operation")
+    for name in event.keys() & _NUMBERS.get(plain.get("op") or before.in_flight(event["process"]) or "", ()):
+        _hold(event, name, _NUMBER)
     if kind == INVOKE:
         _need(event, _ASKED.get(plain["op"], _NOTHING))
         if plain["op"] in (Kind.ADD, Kind.READ_ALL):  # a weak set is judged less strictly

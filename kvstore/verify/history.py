@@ -63,7 +63,7 @@ class Kind(StrEnum):
     READ_ALL = "read-all"
     """ok: `value` is the list of all elements of the set `key`."""
     INCREMENT = "increment"
-    """Adds `value` to the counter `key`."""
+    """Adds `value` to the counter `key`, up to `max` if that is given. ok: `sum`, if it was told."""
     COUNT = "count"
     """ok: `value` is what the counter `key` stands at."""
     ACQUIRE = "acquire"
@@ -80,6 +80,12 @@ class Kind(StrEnum):
     """ok: `value` is the winner of the vote `key`; null while there is none."""
     INSPECT = "inspect"
     """What the replica on `node` itself holds of `key` after everything was healed. ok: `value`, `version`."""
+    TRANSFER = "transfer"
+    """Moves `amount` `from` one account of the bank `key` `to` another; `value` is the transfer's name."""
+    AUDIT = "audit"
+    """ok: `balances` by account, none below `min` if that is given; `value` lists the transfers that are in them."""
+    REPEAT = "repeat"
+    """One try of the request whose idempotency key is `value`. ok: `value` is its answer."""
 
 
 class HistoryError(Exception):

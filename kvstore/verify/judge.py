@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
-from kvstore.verify.checkers import convergence, counters, locks, registers, sessions, sets, votes
+from kvstore.verify.checkers import bank, convergence, counters, locks, registers, repeats, sessions, sets, votes
 from kvstore.verify.checkers.registers import Budget
 from kvstore.verify.explain.minimal import explain_register
 from kvstore.verify.history import History, Kind, Operation
@@ -27,6 +27,8 @@ CHECKS: Final[Sequence[tuple[Callable[[Operation], bool], Callable[[History], Ju
     (_of(Kind.VOTE, Kind.RESULT), votes.check),
     (_of(Kind.INSPECT), convergence.check),
     (_claims_a_session, sessions.check),
+    (_of(Kind.TRANSFER, Kind.AUDIT), bank.check),
+    (_of(Kind.REPEAT), repeats.check),
 )
 """The quick checks: (what gives it work, the check). Registers, which take a search, are apart."""
 

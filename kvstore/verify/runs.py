@@ -27,13 +27,18 @@ from kvstore.verify.faults.cluster import FaultyCluster, SmallDisk
 from kvstore.verify.faults.fault import Fault
 from kvstore.verify.faults.nodes import DiskFull
 from kvstore.verify.faults.schedule import KINDS, Schedule
-from kvstore.verify.history import History, Outcome, Recorder
+from kvstore.verify.history import History, Recorder
+from kvstore.verify.workloads.bank import Bank
+from kvstore.verify.workloads.edits import Increments, Repeats
 from kvstore.verify.workloads.keys import Convergence, Counters, Mixed, Registers, Sets
 from kvstore.verify.workloads.locks import Locks, Votes
+from kvstore.verify.workloads.sessions import Sessions
 from kvstore.verify.workloads.worker import Journal, Worker, Workload
 
+NEWER: tuple[type[Workload], ...] = (Bank, Increments, Repeats, Sessions)
+"""Of what came with transactions, and older nodes lack."""
 WORKLOADS: Mapping[str, type[Workload]] = {
-    kind.name: kind for kind in (Registers, Sets, Counters, Locks, Votes, Convergence, Mixed)
+    kind.name: kind for kind in (Registers, Sets, Counters, Locks, Votes, Convergence, Mixed, *NEWER)
 }
 TIMEOUT_S = 2.0
 """Of a call while faults may act: short, so that a worker whose node is away has another try soon."""
@@ -90,17 +95,18 @@ class Load:
         self._open = AsyncExitStack()
         self.journal = Journal(Recorder(time.monotonic, self._open.enter_context(plan.history.open("wb"))))
         self._nodes = Nodes(list(nodes.values()), plan.credentials, is_patient=False)
-        workloads = [WORKLOADS[name](plan.prefix, self._nodes) for name in plan.workloads]
-        self._workers = [
-            (workload, self._worker(workload.name, place, number))
-            for place, workload in enumerate(workloads)
-            for number in range(plan.concurrency)
-        ]
+        self._workers: list[tuple[Workload, Worker]] = []
+        for place, name in enumerate(plan.workloads):
+            for number in range(plan.concurrency):
+                if number % (WORKLOADS[name].team or plan.concurrency) == 0:
+                    workload = WORKLOADS[name](f"{plan.prefix}{number}/" if number else plan.prefix, self._nodes)
+                self._workers.append((workload, self._worker(name, place, number)))
 
     async def __aenter__(self) -> Load:
         await self._open.enter_async_context(self._nodes)
         for _, worker in self._workers:
             await self._open.enter_async_context(worker.client)
+            await self._open.enter_async_context(worker.nodes)
         return self
 
     async def __aexit__(self, *raised: object) -> None:
@@ -146,7 +152,9 @@ class Load:
     async def clean(self) -> str:
         """Deletes all keys of the run. Says in words what is left."""
         prefix, deleted = self.plan.prefix, 0
-        store = HttpStore(list(self._addresses.values()), self.plan.credentials, timeout_s=FINISH_TIMEOUT_S)
+        store = HttpStore(
+            list(self._addresses.values()), self.plan.credentials, timeout_s=FINISH_TIMEOUT_S, idempotent=False
+        )
         try:
             async with AsyncClient(store) as client:
                 keys = [entry.key async for entry in client.list(prefix, consistency="strong")]
@@ -164,9 +172,8 @@ class Load:
     async def _show(self, time_s: float, watcher: Watcher, schedule: Schedule | None, over: asyncio.Event) -> None:
         end_s = time.monotonic() + time_s
         while not over.is_set():
-            left_s, efforts = max(0.0, end_s - time.monotonic()), self.journal.efforts
-            unknown = sum(effort.outcome is Outcome.UNKNOWN for effort in efforts)
-            parts = [f"{len(efforts):,} operations", f"{unknown:,} unknown"]
+            left_s, journal = max(0.0, end_s - time.monotonic()), self.journal
+            parts = [f"{len(journal.efforts):,} operations", f"{journal.unknown:,} unknown"]
             if schedule is not None and schedule.acting_now:
                 parts.append(f"acting: {'; '.join(fault.says for fault in schedule.acting_now)}")
             watcher.show(", ".join([*parts, f"{left_s:.0f} s left"]), time_s - left_s, time_s)
@@ -180,6 +187,8 @@ class Load:
             if (wait_s := next_s - now_s()) > 0:
                 await asyncio.sleep(wait_s)
             next_s = max(next_s + interval_s, now_s())  # what could not be done in its time is not made up for
+            if worker.was_in_vain and workload.backs_off and worker.dice.randrange(workload.backs_off):
+                continue
             await workload.step(worker)
 
     def _worker(self, workload: str, place: int, number: int) -> Worker:
@@ -187,7 +196,7 @@ class Load:
         names = list(self._addresses)
         turn = (place + number) % len(names)
         names = names[turn:] + names[:turn]
-        keeps = workload == "convergence" or number % 3 != 2
+        keeps = workload == "convergence" or (number % 3 != 2 and not WORKLOADS[workload].roams)
         return Worker(
             self.journal,
             workload,
@@ -256,7 +265,7 @@ async def run_local(plan: Plan, watcher: Watcher) -> Result:
     began_s = time.monotonic()
     folder = plan.folder / "nodes"
     folder.mkdir()
-    disk, skipped = await _small_disk(folder / f"n{plan.nodes}") if DiskFull.name in plan.faults else (None, "")
+    disk, skipped = await _small_disk(folder, plan) if DiskFull.name in plan.faults else (None, "")
     if skipped:
         watcher.say(skipped)
     cluster = FaultyCluster(folder, plan.nodes, dice=random.Random(f"{plan.seed}/links"), small_disk=disk)
@@ -283,9 +292,9 @@ async def run_local(plan: Plan, watcher: Watcher) -> Result:
             return Result(load.history(), schedule.faults, schedule.missed(), owed, notes)
 
 
-async def _small_disk(folder: Path) -> tuple[SmallDisk | None, str]:
-    """A disk for that node; or why there is none."""
-    disk = SmallDisk(folder)
+async def _small_disk(folder: Path, plan: Plan) -> tuple[SmallDisk | None, str]:
+    """A disk for the last node; or why there is none."""
+    disk = SmallDisk(folder / f"n{plan.nodes}", int(plan.time_s * plan.rate))
     try:
         await disk.mount()
     except OSError as reason:
@@ -299,7 +308,7 @@ async def _live(cluster: FaultyCluster, prefix: str) -> list[str]:
     owed: list[str] = []
     for name in cluster.members:
         key = f"{prefix}alive-{name}"
-        async with AsyncClient(HttpStore(cluster.urls[name], timeout_s=LIVE_WITHIN_S)) as client:
+        async with AsyncClient(HttpStore(cluster.urls[name], timeout_s=LIVE_WITHIN_S, idempotent=False)) as client:
             try:
                 await client.put(key, name, consistency="strong")
                 found = await client.get(key, consistency="strong")

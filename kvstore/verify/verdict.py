@@ -24,7 +24,7 @@ class Finding(msgspec.Struct, frozen=True):
     """One broken promise."""
 
     check: str
-    """The checker that found it: linearizability, set, counter, lock, fence, vote, convergence, session."""
+    """The checker that found it: linearizability, set, counter, lock, fence, bank, and so on."""
     key: str
     what: str
     """One or two sentences: what was promised, and what was seen instead."""
@@ -98,7 +98,7 @@ def asked(operation: Operation) -> str:
         parts.append(f"→ {value_of(operation.argument)}")
     elif operation.argument is not None:
         parts.append(value_of(operation.argument))
-    asks = ("ttl",) if operation.kind == Kind.ACQUIRE else ("lock", "fence", "ttl")
+    asks = ("ttl",) if operation.kind == Kind.ACQUIRE else ("lock", "fence", "ttl", "amount", "from", "to")
     parts += [f"{name} {operation.more[name]}" for name in asks if name in operation.more]
     return " ".join(parts)
 
@@ -110,6 +110,8 @@ def answered(operation: Operation) -> str:
         said.append("no version" if operation.version is None else f"version {operation.version}")
     if operation.kind == Kind.ACQUIRE and operation.outcome is Outcome.OK and "fence" in operation.more:
         said.append(f"fence {operation.more['fence']}")
+    if "sum" in operation.more:
+        said.append(f"sum {operation.more['sum']}")
     if operation.outcome is Outcome.UNKNOWN and "error" in operation.more:
         said.append(str(operation.more["error"]))
     return f"{operation.outcome}: {', '.join(said)}" if said else str(operation.outcome)

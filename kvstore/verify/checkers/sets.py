@@ -27,9 +27,9 @@ _Reads = list[tuple[Operation, set[Any]]]
 """Each read, and which elements it shows."""
 
 
-def check(history: History) -> Judgement:
+def check(history: History, adding: Kind = Kind.ADD, reading: Kind = Kind.READ_ALL) -> Judgement:
     """Judges every set of the history."""
-    sets = history.by_key(Kind.ADD, Kind.READ_ALL)
+    sets = history.by_key(adding, reading)
     findings: list[Finding] = []
     notes: list[str] = []
     unread: list[str] = []
@@ -37,7 +37,7 @@ def check(history: History) -> Judgement:
         adds: dict[Any, Operation] = {}
         reads: _Reads = []
         for op in operations:
-            if op.kind == Kind.ADD and op.may_be_done:
+            if op.kind == adding and op.may_be_done:
                 adds.setdefault(_plain(op.argument), op)
             elif op.outcome is Outcome.OK and isinstance(op.result, list):
                 reads.append((op, set(map(_plain, op.result))))

@@ -26,7 +26,7 @@ from kvstore.node_process import NodePlan, dying_with
 from kvstore.paths import CLUSTER
 from kvstore.verify.faults.links import Links, Post
 
-DISK_BYTES = 48 << 20
+DISK_BYTES_MIN, DISK_BYTES_A_STEP, DISK_BYTES_MAX = 48 << 20, 2 << 10, 512 << 20
 READY = b"mounted\n"
 TOOLS = ("unshare", "nsenter", "setpriv", "mount", "sh")
 
@@ -39,7 +39,9 @@ class SmallDisk:
     and setpriv of util-linux.
     """
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, steps: int) -> None:
+        """steps: of the run, which must not fill it by themselves."""
+        self._bytes = min(DISK_BYTES_MIN + steps * DISK_BYTES_A_STEP, DISK_BYTES_MAX)
         self.folder = folder
         """Where it is mounted, for who is inside."""
         self._keeper: asyncio.subprocess.Process | None = None
@@ -52,7 +54,7 @@ class SmallDisk:
         script = 'mount -t tmpfs -o size="$1" kvstore "$2" && echo mounted && exec setpriv --pdeathsig KILL sleep inf'
         self._keeper = await asyncio.create_subprocess_exec(
             *("unshare", "--user", "--map-root-user", "--mount"),
-            *("sh", "-c", script, "sh", str(DISK_BYTES), str(self.folder)),
+            *("sh", "-c", script, "sh", str(self._bytes), str(self.folder)),
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,

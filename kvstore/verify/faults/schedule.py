@@ -42,6 +42,10 @@ SHARE = 0.45
 """Of its part of the time a fault acts for so much; then the cluster heals."""
 LONGEST_S = 5.0
 GAP_S = 0.7
+SPARE_S = 60.0
+"""The faults of a lane are spread over all of a run but so much, or a long one would end in peace."""
+CHANGES_MAX = 600
+"""Three of them use up four slots at most, of the 1,024 that a cluster ever has."""
 WELL_WITHIN_S = 60.0
 """Who was hurt is ready again, or the next fault comes all the same."""
 LOOK_EVERY_S = 0.25
@@ -104,11 +108,12 @@ class Schedule:
                 kind(self._cluster, dice, part_s * SHARE * (0.7 + 0.6 * dice.random()))
                 for kind in dice.sample(chosen, len(chosen))
             ]
-        return drawn
+        return drawn[:CHANGES_MAX] if lane is CHANGES else drawn
 
     async def _run_lane(self, lane: Sequence[Fault], end_s: float, say: Callable[[str], None]) -> None:
-        for fault in lane:
-            await asyncio.sleep(GAP_S)
+        for place, fault in enumerate(lane):
+            due_s = end_s - self.time_s + (self.time_s - SPARE_S) * place / len(lane)
+            await asyncio.sleep(max(GAP_S, due_s - time.monotonic()))
             has_had = any(other.name == fault.name and other.has_begun for other in lane)
             if has_had and time.monotonic() + fault.for_s > end_s + GAP_S:
                 continue

@@ -188,23 +188,22 @@ class Counters(Workload):
         """Counts, or looks where a counter stands."""
         key = self._key(worker.dice.randrange(COUNTERS))
         if worker.dice.random() < COUNTER_READS:
-            await self._look(worker, key)
+            await count(worker, key)
         else:
             await worker.call(Kind.INCREMENT, key, lambda: increment(worker.client, key), value=1)
 
     def final_looks(self, worker: Worker) -> Looks:
         """Looks at each once more."""
-        return (self._look(worker, self._key(number)) for number in range(COUNTERS))
+        return (count(worker, self._key(number)) for number in range(COUNTERS))
 
     def _key(self, number: int) -> str:
         return f"{self._prefix}counter-{number}"
 
-    async def _look(self, worker: Worker, key: str) -> Told[int]:
-        async def number() -> int:
-            found = await worker.client.get(key, consistency="strong")
-            return 0 if found is None else int(found.text)
 
-        return await worker.call(Kind.COUNT, key, number, lambda seen: {"value": seen})
+async def count(worker: Worker, key: str) -> Told[Value | None]:
+    """Looks where a counter stands."""
+    request = partial(worker.client.get, key, consistency="strong")
+    return await worker.call(Kind.COUNT, key, request, lambda found: {"value": 0 if found is None else int(found.text)})
 
 
 async def increment(client: AsyncClient, key: str) -> None:

@@ -13,6 +13,7 @@ raises says all that is known:
 
 from __future__ import annotations
 
+import copy
 import random
 import time
 from abc import ABC, abstractmethod
@@ -21,15 +22,18 @@ from dataclasses import dataclass, field
 from itertools import count
 from typing import Any, Generic, TypeVar
 
+import orjson
+
 from kvstore.client.asynchronous import AsyncClient
 from kvstore.client.credentials import NOBODY, Credentials
-from kvstore.client.over_http.nodes import Nodes
+from kvstore.client.over_http.connections import NodeAnswer
+from kvstore.client.over_http.nodes import Nodes, Request
 from kvstore.client.over_http.store import HttpStore
 from kvstore.client.values import Consistency
 from kvstore.errors import ConditionFailed, KvstoreError, LockHeld, LockLost, NotApplied, OutcomeUnknown
 from kvstore.verify.history import Kind, Outcome, Recorder
 
-READS = frozenset({Kind.READ, Kind.WEAK_READ, Kind.READ_ALL, Kind.COUNT, Kind.RESULT, Kind.INSPECT})
+READS = frozenset({Kind.READ, Kind.WEAK_READ, Kind.READ_ALL, Kind.COUNT, Kind.RESULT, Kind.INSPECT, Kind.AUDIT})
 CONFLICTS = (ConditionFailed, LockHeld, LockLost)
 
 Result = TypeVar("Result")
@@ -52,6 +56,8 @@ class Journal:
 
     recorder: Recorder
     efforts: list[Effort] = field(default_factory=list)
+    unknown: int = 0
+    """How many of them ended so."""
     numbers: Iterator[int] = field(default_factory=lambda: count(1))
     """None comes twice: for processes, and for values."""
 
@@ -94,14 +100,27 @@ class Worker:
         self._journal, self._workload = journal, workload
         self.node, self.dice, self._weak_copies = node, dice, weak_copies
         self.process = next(journal.numbers)
-        self.store = HttpStore(endpoints, credentials, timeout_s=timeout_s, source=dice)
+        self.store = HttpStore(endpoints, credentials, timeout_s=timeout_s, source=dice, idempotent=False)
         self.client = AsyncClient(self.store)
+        self.nodes = Nodes(endpoints, credentials, source=dice)
+        self.was_in_vain = False
+        """Whether its last call failed, or is unknown."""
         self.memory: dict[str, Any] = {}
         """What the workload wants to remember of this worker."""
 
     def new_value(self) -> str:
         """One that is written once, so that whoever reads it knows who wrote it."""
         return str(next(self._journal.numbers))
+
+    def twin(self) -> Worker:
+        """The same client as another process, for a call at the same time."""
+        twin = copy.copy(self)
+        twin.process = next(self._journal.numbers)
+        return twin
+
+    async def ask(self, request: Request) -> NodeAnswer:
+        """For who decides on node, headers and repetition in the client's place. Raises KvstoreError."""
+        return await self.nodes.ask(request, self.store.timeout_s)
 
     def writing(self, level: Consistency) -> dict[str, Any]:
         """How the client writes at that level."""
@@ -132,9 +151,21 @@ class Worker:
         finally:  # cancelled, or a fault of ours: nobody knows
             journal.recorder.end(call, outcome, **told)
             journal.efforts.append(Effort(start_s, time.monotonic(), self.node, outcome))
+            self.was_in_vain = outcome in (Outcome.FAIL, Outcome.UNKNOWN)
             if outcome is Outcome.UNKNOWN:
+                journal.unknown += 1
                 self.process = next(journal.numbers)
         return Told(outcome, result)
+
+
+def posting(path: str, body: str | dict[str, Any] = "", *, once: str | None = None, **numbers: int) -> Request:
+    """A strong write of a text, or of JSON. once: its idempotency key, with which it is sent again while unknown."""
+    query = {"consistency": "strong"} | {name: str(number) for name, number in numbers.items()}
+    headers = {"Content-Type": "text/plain" if isinstance(body, str) else "application/json"}
+    if once is not None:
+        headers["Idempotency-Key"], query["idempotency"] = once, "required"
+    sent = body.encode() if isinstance(body, str) else orjson.dumps(body)
+    return Request("POST", path, query, headers, sent, may_repeat=once is not None)
 
 
 def outcome_of(error: KvstoreError, kind: Kind) -> tuple[Outcome, dict[str, Any]]:
@@ -157,6 +188,12 @@ class Workload(ABC):
     """Steps while faults act, final looks once all is well again."""
 
     name: str
+    team: int | None = None
+    """So many workers share their keys, and further ones get others; None: all do."""
+    backs_off = 0
+    """About so many steps are left out after a call in vain: a cluster that only times out proves nothing."""
+    roams = False
+    """Whether it chooses a node for each call, so that no worker keeps to one."""
 
     def __init__(self, prefix: str, nodes: Nodes) -> None:
         """prefix: of all names that it touches. nodes: for what is not about keys."""
@@ -173,3 +210,28 @@ class Workload(ABC):
     def final_looks(self, worker: Worker) -> Looks:
         """One call after another."""
         return ()
+
+
+class Rotating(Workload):
+    """One key at a time, and another after a while: what is read of it, and what is unknown, stays little."""
+
+    steps_each = 200
+    _steps = _finished = 0
+
+    def next_key(self) -> str:
+        """For one more step."""
+        self._steps += 1
+        return self._key((self._steps - 1) // self.steps_each)
+
+    @abstractmethod
+    async def look(self, worker: Worker, key: str) -> Told[Any]:
+        """Reads it."""
+
+    def final_looks(self, worker: Worker) -> Looks:
+        """At each key once, by whichever worker is free."""
+        while self._finished * self.steps_each < self._steps:
+            self._finished += 1
+            yield self.look(worker, self._key(self._finished - 1))
+
+    def _key(self, number: int) -> str:
+        return f"{self._prefix}{self.name}-{number}"

@@ -1,0 +1,75 @@
+"""Transactions: transfers between accounts, and audits that read all of them at once."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import partial
+from typing import Any
+
+from kvstore.errors import KvstoreError
+from kvstore.paths import TXN
+from kvstore.verify.history import Kind
+from kvstore.verify.workloads.worker import Rotating, Told, Worker, posting
+
+ACCOUNTS = "abcde"
+AMOUNT_MAX = 60
+BALANCE_MIN = -100
+"""Accounts begin without a value, which is 0, and have so much credit."""
+AUDITS, BY_COMPARE, WITH_KEY = 0.1, 0.4, 0.5
+"""Shares: of steps; of transfers; of transfers that have an idempotency key, and are sent again while unknown."""
+
+
+class Bank(Rotating):
+    """Each account has a book, to which the transfers from it append their names."""
+
+    name = "bank"
+    team = 4
+    backs_off = 8
+
+    async def step(self, worker: Worker) -> None:
+        """A transfer or an audit."""
+        bank, dice = self.next_key(), worker.dice
+        if dice.random() < AUDITS:
+            await self.look(worker, bank)
+            return
+        name, (source, target), amount = worker.new_value(), dice.sample(ACCOUNTS, 2), dice.randint(1, AMOUNT_MAX)
+        request = partial(_transfer, worker, name, f"{bank}/{source}", f"{bank}/{target}", amount)
+        asked: dict[str, Any] = {"value": name, "from": source, "to": target, "amount": amount}
+        await worker.call(Kind.TRANSFER, bank, request, **asked)
+
+    async def look(self, worker: Worker, key: str) -> Told[Any]:
+        """An audit."""
+        return await worker.call(Kind.AUDIT, key, partial(_audit, worker, key), dict, min=BALANCE_MIN)
+
+
+async def _transfer(worker: Worker, name: str, source: str, target: str, amount: int) -> None:
+    changes = {target: amount, source: -amount}
+    body = await _by_compare(worker, changes) if worker.dice.random() < BY_COMPARE else None
+    if body is None:
+        body = {"operations": [{"op": "incr", "key": key, "by": by, "min": BALANCE_MIN} for key, by in changes.items()]}
+    body["operations"].append({"op": "append", "key": f"{source}/book", "value": f"{name} "})
+    await worker.ask(posting(TXN, body, once=f"{source}/{name}" if worker.dice.random() < WITH_KEY else None))
+
+
+async def _by_compare(worker: Worker, changes: Mapping[str, int]) -> dict[str, Any] | None:
+    """Puts over what is read now; None where that can't be read, or does not cover it."""
+    compare, operations = [], []
+    for key, by in changes.items():
+        try:
+            found = await worker.client.get(key, consistency="strong")
+        except KvstoreError:
+            return None
+        balance, version = (0, None) if found is None else (int(found.text), found.version)
+        if balance + by < BALANCE_MIN:
+            return None
+        compare.append({"key": key, "version": version})
+        operations.append({"op": "put", "key": key, "value": str(balance + by)})
+    return {"compare": compare, "operations": operations}
+
+
+async def _audit(worker: Worker, bank: str) -> dict[str, Any]:
+    gets = [{"op": "get", "key": f"{bank}/{account}{part}"} for account in ACCOUNTS for part in ("", "/book")]
+    results = (await worker.ask(posting(TXN, {"operations": gets}))).json()["results"]
+    texts = [result.get("value", "") for result in results]
+    balances = {account: int(text or 0) for account, text in zip(ACCOUNTS, texts[::2], strict=True)}
+    return {"value": "".join(texts[1::2]).split(), "balances": balances}
