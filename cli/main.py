@@ -17,7 +17,7 @@ with ending.heeding_signals():  # Ctrl-C may come while the rest is imported
     from click.core import ParameterSource
 
     from kvstore.cli.errors import CommandFailed, ExitCode, advice_on, exit_code_of, in_words
-    from kvstore.cli.options import DEFAULT_ENDPOINTS, OUTPUTS, Choices, credentials_options, option
+    from kvstore.cli.options import DEFAULT_ENDPOINTS, OUTPUTS, Choices, credentials_options, file_flag, option
     from kvstore.cli.output import NotShown, note, prepare_streams
     from kvstore.errors import KvstoreError
 
@@ -28,7 +28,14 @@ COMMANDS = {
     "put": "kvstore.cli.data.keys",
     "get": "kvstore.cli.data.keys",
     "delete": "kvstore.cli.data.keys",
-    "list": "kvstore.cli.data.keys",
+    "list": "kvstore.cli.data.prefixes",
+    "exists": "kvstore.cli.data.keys",
+    "count": "kvstore.cli.data.prefixes",
+    "incr": "kvstore.cli.data.edits",
+    "append": "kvstore.cli.data.edits",
+    "touch": "kvstore.cli.data.edits",
+    "getset": "kvstore.cli.data.edits",
+    "txn": "kvstore.cli.data.txn",
     "watch": "kvstore.cli.data.watch",
     "lock": "kvstore.cli.locking.commands",
     "vote": "kvstore.cli.locking.commands",
@@ -45,6 +52,7 @@ COMMANDS = {
     "verify": "kvstore.cli.verification.command",
 }
 """Which module holds a command, in the order that help shows them."""
+ON_A_FILE_TOO = ("kvstore.cli.data.", "kvstore.cli.locking.")
 
 
 class LazyGroup(click.Group):
@@ -71,6 +79,7 @@ class LazyGroup(click.Group):
     show_default=False,
     help="Nodes to ask, by comma. [default: those of `kvstore dev`]",
 )
+@file_flag
 @credentials_options
 @option("-o", "--output", type=click.Choice(OUTPUTS), help="How to show answers.")
 @click.version_option(package_name="kvstore")
@@ -83,6 +92,8 @@ def kvstore(context: click.Context, endpoints: str, output: str | None) -> None:
     reachable, 9 a check found a violation.
     """
     choices = context.ensure_object(Choices)
+    if choices.file is not None and not COMMANDS[str(context.invoked_subcommand)].startswith(ON_A_FILE_TOO):
+        raise click.UsageError(f"`kvstore {context.invoked_subcommand}` works on nodes only; leave --file out")
     choices.named, choices.output = endpoints, output
     choices.endpoints_from = context.get_parameter_source("endpoints") or ParameterSource.DEFAULT
 

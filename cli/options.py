@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -93,6 +94,7 @@ class Choices:
     w: Count | None = None
     timeout: float | None = None
     """Seconds. Like those above None for what the cluster, or the client, does by itself."""
+    idempotency_key: str | None = None
     receipt: bool = False
     """Whether to show what stood behind an answer."""
     files: dict[str, str] = field(default_factory=dict)
@@ -216,14 +218,16 @@ def _choose_file(context: click.Context, parameter: click.Parameter, value: str 
         choices.file, choices.file_from = value, source
 
 
-file_option = option(
-    "--file",
-    type=NewPath(),
-    metavar="PATH",
-    expose_value=False,
-    callback=_choose_file,
-    help="Work on this file of this machine, in place of nodes.",
-)
+_FILE: dict[str, Any] = {
+    "type": NewPath(),
+    "metavar": "PATH",
+    "expose_value": False,
+    "callback": _choose_file,
+    "help": "Work on this file of this machine, in place of nodes.",
+}
+file_option = option("--file", **_FILE)
+file_flag = click.option("--file", **_FILE)
+"""The same without its variable."""
 
 
 class Read(click.ParamType):  # type: ignore[type-arg]  # generic from click 8.4 on; an older one will do
@@ -314,22 +318,22 @@ def _kept(*flags: str, **settings: Any) -> Callable[[Decorated], Decorated]:
 timeout_option = _kept("--timeout", type=DURATION, help="How long to try: 250ms, 2s, 1m. 5s if not said.")
 
 
-def _request_options(replicas: str, text: str) -> Callable[[Decorated], Decorated]:
-    """Of what reads or writes keys; replicas: the option that says how many."""
-    level = "How much agreement to pay for; the cluster's default if not said."
-    return together(
-        [
-            _kept("--consistency", type=click.Choice(LEVELS), help=level),
-            _kept(replicas, type=COUNT, help=text),
-            timeout_option,
-            _kept("--receipt", is_flag=True, help="Show on stderr what stood behind the answer."),
-            choices_options,
-        ]
-    )
-
-
-reading_options = _request_options("-r", "Replicas that must answer.")
-writing_options = _request_options("-w", "Replicas that must have it on disk.")
+_level_option = _kept(
+    "--consistency", type=click.Choice(LEVELS), help="How much agreement to pay for; the cluster's default if not said."
+)
+_r_option = _kept("-r", type=COUNT, help="Replicas that must answer.")
+_w_option = _kept("-w", type=COUNT, help="Replicas that must have it on disk.")
+_receipt_option = _kept("--receipt", is_flag=True, help="Show on stderr what stood behind the answer.")
+_idempotency_option = _kept(
+    "--idempotency-key", help="The same command with this, within ten minutes, tells the same and changes nothing more."
+)
+asking_options = together([_level_option, _r_option, timeout_option, choices_options])
+reading_options = together([_receipt_option, asking_options])
+writing_options = together(
+    [_idempotency_option, _receipt_option, _level_option, _w_option, timeout_option, choices_options]
+)
+editing_options = together([_idempotency_option, _w_option, timeout_option, store_options])
+"""Of what is always strong."""
 
 
 Result = TypeVar("Result")
@@ -338,28 +342,34 @@ Result = TypeVar("Result")
 def with_nodes(choices: Choices, work: Callable[[Nodes], Awaitable[Result]]) -> Result:
     """What `work` returns, run to its end on an event loop of its own. Raises what it raises.
 
-    Each node is asked once: a person is told at once what is wrong, and may try again. A read that no node said a word
-    to is told as such.
+    Each node is asked once: a person is told at once what is wrong, and may try again.
     """
     from kvstore.client.over_http.nodes import Nodes  # noqa: PLC0415
 
     async def session() -> Result:
         async with Nodes(choices.endpoints, choices.credentials, is_patient=False) as nodes:
-            try:
+            with silence_as_unreachable():
                 return await work(nodes)
-            except ReadTimedOut as error:
-                if error.status is None:
-                    raise NoNodeReachable(error.detail) from error
-                raise
 
     return run(session())
 
 
-def with_store(choices: Choices, work: Callable[[Store], Awaitable[Result]]) -> Result:
-    """The same with what keeps locks and votes: the nodes, or the file that --file names."""
+@contextmanager
+def silence_as_unreachable() -> Iterator[None]:
+    """A read that no node said a word to is told as such."""
+    try:
+        yield
+    except ReadTimedOut as error:
+        if "tried" in error.fields:
+            raise NoNodeReachable(error.detail) from error
+        raise
+
+
+def with_store(choices: Choices, work: Callable[[Store], Awaitable[Result]], *, is_patient: bool = True) -> Result:
+    """The same with a store: the nodes, or the file that --file names."""
 
     async def session() -> Result:
-        store = store_of(choices)
+        store = store_of(choices, is_patient=is_patient)
         await store.open()
         try:
             return await work(store)
@@ -369,13 +379,13 @@ def with_store(choices: Choices, work: Callable[[Store], Awaitable[Result]]) -> 
     return run(session())
 
 
-def store_of(choices: Choices) -> Store:
+def store_of(choices: Choices, *, is_patient: bool = True) -> Store:
     """The store of these choices, not yet open. Raises UsageError."""
     file = choices.chosen_file()
     if file is None:
         from kvstore.client.over_http.store import HttpStore  # noqa: PLC0415
 
-        return HttpStore(choices.endpoints, choices.credentials, routing=False)  # a handful of requests
+        return HttpStore(choices.endpoints, choices.credentials, routing=False, is_patient=is_patient)  # few requests
     from kvstore.embedded.file_store import FileStore  # noqa: PLC0415
 
     try:

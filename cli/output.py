@@ -98,7 +98,7 @@ def print_table(rows: Sequence[Row], columns: Sequence[str], header: bool = True
     titles = [[column.replace("_", " ") for column in columns]] if header else []
     cells = titles + [[_cell(row.get(column)) for column in columns] for row in rows]
     if width_of(cells) > room:
-        told = [place for place, column in enumerate(columns) if any(row.get(column) not in {None, ""} for row in rows)]
+        told = [place for place, column in enumerate(columns) if any(row.get(column) not in (None, "") for row in rows)]
         cells = [[row[place] for place in told] for row in cells]
     for number, line in enumerate(table_lines(cells, room)):
         is_title = header and number == 0 and sys.stdout.isatty()

@@ -53,16 +53,16 @@ class Progress:
     def _count(self) -> None:
         self.show(f"{self._verb}: {self.done:,} of {self.total:,} {self._things}", self.done, self.total)
 
-    def show(self, text: str, done: float, total: float) -> None:
-        """What is shown of the present state, and how much of the whole is done. Call it as often as you like."""
+    def show(self, text: str, done: float, total: float | None) -> None:
+        """What is shown of the present state, and how much is done of a whole that may be unknown. Call it often."""
         now_s = time.monotonic()
-        is_due = now_s >= self._next_s
+        is_due, is_done = now_s >= self._next_s, total is not None and done >= total
         if self._bar is not None:
             self._bar.update(self._task, description=text, completed=done, total=total)
             if is_due:
                 self._bar.start()
-        elif is_due or (done >= total and not self._has_told_end):
-            self._next_s, self._has_told_end = now_s + self._every_s, done >= total
+        elif is_due or (is_done and not self._has_told_end):
+            self._next_s, self._has_told_end = now_s + self._every_s, is_done
             note(text)
 
     def say(self, text: str) -> None:

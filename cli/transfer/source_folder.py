@@ -31,7 +31,7 @@ from typing import Annotated
 
 import msgspec
 
-from kvstore.cli.data.keys import read_limited
+from kvstore.cli.data.value_files import read_limited
 from kvstore.cli.errors import CommandFailed
 from kvstore.errors import TooLarge
 from kvstore.limits import DEFAULT_CONTENT_TYPE

@@ -98,6 +98,7 @@ class Page(msgspec.Struct, frozen=True):
     entries: tuple[Entry, ...]
     next: str | None
     """What `after` takes for the part that follows; None on the last."""
+    receipt: Receipt | None = None
 
 
 class Fence(msgspec.Struct, frozen=True):

@@ -90,6 +90,11 @@ SELECT_FILE = "SELECT last_version, checksum FROM file WHERE only_row = 1"
 UPDATE_FILE = "UPDATE file SET last_version = ?, checksum = ? WHERE only_row = 1"
 
 
+def is_ours(header: bytes) -> bool:
+    """By the first 100 bytes of a file, for who has not opened it."""
+    return header.startswith(b"SQLite format 3") and int.from_bytes(header[68:72]) == APPLICATION_ID
+
+
 def scan_entries(values: bool, bounded: bool) -> str:
     """Entries with a value, in byte order, up to a bound or to the end; parameters: from, (bound,) limit."""
     columns = _HEADER + (", value" if values else "")

@@ -13,7 +13,7 @@ import pytest
 from click.core import ParameterSource
 
 from kvstore import errors
-from kvstore.cli.data.keys import fence_of, is_meant_for_a_read
+from kvstore.cli.data.asking import fence_of, is_meant_for_a_read
 from kvstore.cli.errors import ExitCode, exit_code_of
 from kvstore.cli.locking.command_process import CannotStart, descendants, refuse_what_is_missing
 from kvstore.cli.locking.commands import parsed, release_command
@@ -43,6 +43,10 @@ def test_every_error_that_applications_are_told_has_its_exit_code() -> None:
         "DiskFull": 5,
         "VersionMismatch": 4,
         "Exists": 4,
+        "ValueMismatch": 4,
+        "NotFound": 4,
+        "NotANumber": 4,
+        "OutOfRange": 4,
         "Fenced": 4,
         "LockHeld": 4,
         "LockLost": 4,

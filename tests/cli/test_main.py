@@ -55,8 +55,9 @@ def test_every_option_is_an_environment_variable_too() -> None:
         if isinstance(parameter, click.Option) and parameter.envvar is None
     }
     credentials = {"--token", "--token-file", "--ca", "--cert", "--key"}  # the client reads their variables
-    mute.remove("cluster recover --accept-data-loss")
-    assert {option for option in mute if option.endswith(" --file")} == {"put --file", "get --file"}
+    for loss in ("cluster recover --accept-data-loss", "delete --prefix", "delete --all"):
+        mute.remove(loss)
+    assert {option.split()[0] for option in mute if option.endswith(" --file")} == {"kvstore", "put", "get", "list"}
     assert {option.rpartition(" ")[2] for option in mute} == {"--endpoints", "-o", "--version", "--file", *credentials}
 
 
@@ -150,8 +151,9 @@ def test_debugging_shows_where(monkeypatch: pytest.MonkeyPatch, capsys: pytest.C
 def test_every_refusal_of_a_node_has_its_exit_code() -> None:
     refused = {code: error_of_fields(status, {"code": code}, {}, False) for code, (status, _) in CODES.items()}
     exits = {code: int(exit_code_of(error)) for code, error in refused.items() if error.status != 500}
-    by_status = {400: 2, 403: 7, 408: 5, 409: 4, 410: 4, 412: 4, 503: 5, 504: 6, 505: 6, 507: 5}
-    assert exits == {code: by_status.get(refused[code].status or 0, 2) for code in exits} | {"not-found": 3}
+    by_status = {400: 2, 401: 7, 403: 7, 408: 5, 409: 4, 410: 4, 412: 4, 429: 7, 503: 5, 504: 6, 505: 6, 507: 5}
+    by_code = {"not-found": 3, "no-value": 4}
+    assert exits == {code: by_status.get(refused[code].status or 0, 2) for code in exits} | by_code
 
 
 @pytest.mark.parametrize(

@@ -1,10 +1,13 @@
-"""Edits, transactions, idempotency keys and sessions: a file and a cluster of real nodes give the same."""
+"""Edits, transactions, idempotency keys and sessions, by client and command: a file and real nodes give the same."""
 
 from __future__ import annotations
 
 import itertools
+import json
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -12,20 +15,33 @@ import pytest
 import kvstore
 from kvstore import Append, Client, Compare, Delete, Fence, Get, GetSet, Incr, Put, Touch
 from kvstore.limits import VALUE_BYTES_MAX
-from tests.cluster.harness import ClusterHarness, wait_until
+from tests.cluster.cli_runner import Cli, Ended
+from tests.cluster.harness import ClusterHarness, kvstore_command, wait_until
 
+Run = Callable[..., Ended]
+WITHOUT_NODES = Cli(["no://address"])
 _numbers = itertools.count()
 
 
 @pytest.fixture(scope="module", params=["file", pytest.param("nodes", marks=pytest.mark.cluster)])
-def db(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Client]:
+def where(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path | list[str]]:
     folder = tmp_path_factory.mktemp("edits")
     if request.param == "file":
-        with kvstore.open(folder / "app.db", timeout=30) as client:
-            yield client
+        yield folder / "app.db"
     else:
-        with ClusterHarness(folder) as cluster, kvstore.connect(cluster.endpoints, timeout=30) as client:
-            yield client
+        with ClusterHarness(folder) as cluster:
+            yield cluster.endpoints
+
+
+@pytest.fixture(scope="module")
+def db(where: Path | list[str]) -> Iterator[Client]:
+    with kvstore.open(where, timeout=30) if isinstance(where, Path) else kvstore.connect(where, timeout=30) as client:
+        yield client
+
+
+@pytest.fixture
+def cli(where: Path | list[str]) -> Run:
+    return partial(WITHOUT_NODES, "--file", str(where)) if isinstance(where, Path) else Cli(where)
 
 
 @pytest.fixture
@@ -202,3 +218,58 @@ def test_what_means_nothing_is_refused(db: Client) -> None:
         with pytest.raises(kind):
             call(db)
     assert db.count("k") == 0
+
+
+# -- the command line --------------------------------------------------------------------------------------------------
+
+
+def test_commands_for_one_key(cli: Run, key: str) -> None:
+    assert (cli("exists", key).code, cli("touch", key, "--ttl", "never").code, cli("get", key).code) == (3, 3, 3)
+    assert [cli("incr", key, "--by", "-5", "--idempotency-key", "command").out for _ in range(2)] == [b"-5\n"] * 2
+    assert cli("incr", key, "--min", "0").code == 4
+    older = cli("append", key, "-", stdin=b"\xff").json()["version"]
+    assert cli("getset", key, "new").out == b"-5\xff"
+    assert cli("touch", key, "--ttl", "1h").code == 0
+    newer = cli("put", key, "kept", "--keep-ttl").json()["version"]
+    found = cli("get", key, "--at-least", newer, "--newer-than", older, "-o", "json").json()
+    assert (found["value"], found["expires_in"] > 3_000) == ("kept", True)
+    assert cli("get", key, "--newer-than", newer).code == 4
+
+
+def test_commands_for_a_prefix(cli: Run, db: Client, key: str) -> None:
+    db.batch([Put(key + name, "") for name in ("a1", "a2", "b")])
+    assert (cli("delete", "--prefix", "").code, cli("delete", KVSTORE_PREFIX=key).code) == (2, 2)
+    assert cli("count", key).out == b"3\n"
+    assert cli("delete", "--prefix", key + "a").json()["deleted"] == 2
+    assert [row["key"] for row in cli("list", key).json()["keys"]] == [key + "b"]
+
+
+def test_a_transaction_as_people_save_it(cli: Run, key: str, tmp_path: Path) -> None:
+    steps = [{"op": "put", "key": key, "value_base64": "NDE=", "ttl": "1h"}, {"op": "incr", "key": key}]
+    text = json.dumps({"compare": [{"key": key, "version": None}], "operations": steps}, indent=2, ensure_ascii=False)
+    (tmp_path / "order.json").write_text(text, "utf-16", newline="\r\n")
+    assert cli("txn", str(tmp_path / "order.json")).json()["results"][1] == {"key": key, "value": 42}
+    again = cli("txn", stdin=text.encode("utf-8-sig"))
+    assert (again.code, key in again.err) == (4, True)
+
+
+@pytest.mark.parametrize(
+    ("text", "told"),
+    [
+        ('[{"op": "get", "key": "k"},\n]', "line"),
+        ('{"compare": [], "compare": []}', "twice"),
+        ('{"compares": []}', "compares"),
+        ('[{"op": "delete", "key": "k", "ifmatch": "*"}]', "operations[0]: 'ifmatch'"),
+        ('[{"op": "put", "key": "k", "value": "v", "create": "no"}]', "create"),
+    ],
+)
+def test_what_is_no_transaction_is_told(text: str, told: str) -> None:
+    ended = WITHOUT_NODES("txn", stdin=text.encode())
+    assert (ended.code, told in ended.err) == (2, True)
+
+
+def test_a_file_that_is_a_store_is_not_mistaken(tmp_path: Path) -> None:
+    file = str(tmp_path / "app.db")
+    assert WITHOUT_NODES("lock", "run", "--file", file, "l", "--", *kvstore_command("incr", "k")).out == b"1\n"
+    assert "would replace it" in WITHOUT_NODES("get", "k", "--file", file).err
+    assert "nodes only" in WITHOUT_NODES("--file", file, "import", str(tmp_path)).err

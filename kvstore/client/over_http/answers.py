@@ -159,7 +159,7 @@ def page_of(answer: NodeAnswer) -> Page:
     """A part of a listing."""
     body = answer.json()
     keys = [{**item, "value": _value_in(item)} for item in body["keys"]]
-    return msgspec.convert({"entries": keys, "next": body.get("next")}, Page)
+    return msgspec.convert({"entries": keys, "next": body.get("next"), "receipt": receipt_of(answer.headers)}, Page)
 
 
 def _value_in(item: Mapping[str, Any]) -> bytes | None:

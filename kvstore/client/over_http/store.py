@@ -62,13 +62,14 @@ class HttpStore:
         routing: bool = True,
         idempotent: bool = True,
         may_repeat: bool = False,
+        is_patient: bool = True,
     ) -> None:
         """routing, idempotent: see connect(). may_repeat: whether a write of a key does no harm when applied twice.
 
-        Raises what Nodes do.
+        is_patient: see Nodes. Raises what they do.
         """
         self._endpoints, self._credentials = parse_endpoints(endpoints, credentials.scheme), credentials
-        self._nodes = Nodes(self._endpoints, credentials, routing=routing, source=source)
+        self._nodes = Nodes(self._endpoints, credentials, routing=routing, is_patient=is_patient, source=source)
         self.timeout_s, self._routing, self._may_repeat = timeout_s, routing, may_repeat
         self._idempotent = idempotent and not may_repeat
         self._turns: WeakKeyDictionary[object, tuple[str, int]] = WeakKeyDictionary()

@@ -1,4 +1,4 @@
-"""The code of docs/client.md is run as it stands, block after block, against real nodes."""
+"""The code of docs/client.md and docs/edits.md is run as it stands, block after block, against real nodes."""
 
 from __future__ import annotations
 
@@ -14,13 +14,14 @@ from kvstore.client import locking, store
 from tests.cluster.harness import ClusterHarness
 
 PAGE = Path(__file__).parents[3] / "docs" / "client.md"
+PAGES = (PAGE, PAGE.with_name("edits.md"))
 BLOCK = re.compile(r"^## (.*?)$|^```python\n(.*?)^```", re.MULTILINE | re.DOTALL)
 PORTS = ("7001", "7002", "7003")
 
 
-def blocks() -> list[tuple[str, int, str]]:
+def blocks(path: Path = PAGE) -> list[tuple[str, int, str]]:
     """Each block's heading, first line and code."""
-    page, heading, found = PAGE.read_text("utf-8"), "", []
+    page, heading, found = path.read_text("utf-8"), "", []
     for match in BLOCK.finditer(page):
         if match[1] is not None:
             heading = match[1]
@@ -35,10 +36,11 @@ def test_the_code_of_the_page_runs(tmp_path: Path, monkeypatch: pytest.MonkeyPat
     names: dict[str, Any] = {"__name__": "page"}
     with ClusterHarness(tmp_path / "nodes") as cluster:
         urls = dict(zip(PORTS, cluster.endpoints, strict=True))
-        for _, line, code in blocks():
-            here = re.sub(r"http://127\.0\.0\.1:(\d+)", lambda address: urls[address[1]], code)
-            exec(compile("\n" * line + here, str(PAGE), "exec"), names)
-        names["client"].close()
+        for path in PAGES:
+            for _, line, code in blocks(path):
+                here = re.sub(r"http://127\.0\.0\.1:(\d+)", lambda address: urls[address[1]], code)
+                exec(compile("\n" * line + here, str(path), "exec"), names)
+            names["client"].close()
 
 
 def test_every_topic_has_code() -> None:
@@ -50,7 +52,7 @@ def test_every_topic_has_code() -> None:
 
 
 def test_every_method_and_every_error_is_on_the_page() -> None:
-    page = PAGE.read_text("utf-8")
+    page = "".join(path.read_text("utf-8") for path in PAGES)
     methods = {name for name, _ in inspect.getmembers(kvstore.Client, inspect.isfunction) if not name.startswith("_")}
     errors = {name for name in kvstore.__all__ if inspect.isclass(getattr(kvstore, name)) and _is_leaf(name)}
     assert [name for name in methods if f".{name}(" not in page] == []

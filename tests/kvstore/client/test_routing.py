@@ -180,8 +180,8 @@ async def test_a_batch_and_a_listing_go_where_they_went() -> None:
 
 
 @pytest.mark.parametrize("deed", [HangsUp(), KeepsSilent(), UNKNOWN, Says(500)], ids=name_of)
-async def test_a_write_that_the_primary_may_have_made_is_sent_to_nobody_else(deed: Deed) -> None:
-    async with cluster_of(3) as cluster:
+async def test_a_plain_write_that_the_primary_may_have_made_is_sent_to_nobody_else(deed: Deed) -> None:
+    async with cluster_of(3, idempotent=False) as cluster:
         key = next(key for key, primary in cluster.keys(0).items() if primary == "n2")
         cluster.members["n2"].deed = deed
         with pytest.raises(kvstore.OutcomeUnknown):

@@ -1,0 +1,58 @@
+"""What the client promises beyond one answer of one node: a write counts once, and a session never falls behind."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+import kvstore
+from kvstore.sessions import KEYS_MAX
+from tests.cluster.harness import ClusterHarness, wait_until
+from tests.cluster.links import Links
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterHarness]:
+    with Links(tmp_path_factory.mktemp("promises")) as linked:
+        yield linked
+
+
+def test_each_increment_counts_once_while_a_node_falls_silent(cluster: Links) -> None:
+    with kvstore.connect(cluster.endpoints, timeout=60, routing=False) as client, ThreadPoolExecutor(4) as threads:
+        sums = threads.map(client.incr, ["hits"] * 60)
+        wait_until(lambda: client.exists("hits"), "the first increment")
+        cluster.stop("n1")
+        try:
+            assert sorted(sums) == [*range(1, 61)]
+        finally:
+            cluster.cont("n1")
+        cluster.wait_ready()
+        assert client.incr("hits") == 61
+
+
+def test_a_session_is_shown_nothing_by_a_replica_that_is_behind_it(cluster: Links) -> None:
+    keys = ["written", "deleted", "seen deleted", "seen deleted in a transaction", "beyond its room"]
+    with kvstore.connect(cluster.url("n1"), timeout=30) as client:
+        for key in [*keys, "unchanged"]:
+            client.put(key, "old", w="all")
+        cluster.cut(["n3"], ["n1", "n2"])
+        client.txn([kvstore.Delete(key) for key in keys[2:4]])
+        session = client.session(consistency="weak")
+        session.get("unchanged")
+        session.put(keys[0], "new")
+        session.delete(keys[1])
+        assert [session.get(keys[2]), *session.txn([kvstore.Get(keys[3])])] == [None, None]
+        for number in range(KEYS_MAX):
+            session.exists(str(number))
+        assert session.put(keys[4], "new").level == "strong"
+    with kvstore.connect(cluster.url("n3"), timeout=30, consistency="eventual") as client:
+        later = client.session(session.header)
+        assert later.exists("unchanged")
+        for key in keys:
+            assert client.exists(key)
+            with pytest.raises((kvstore.Unavailable, kvstore.ReadFailed)):
+                later.get(key, timeout=0.2)
+    cluster.heal()
+    cluster.wait_ready()

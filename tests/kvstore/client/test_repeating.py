@@ -1,0 +1,69 @@
+"""Writes that bear an idempotency key, over nodes that misbehave: when they are sent again, and what ends the doubt."""
+
+from __future__ import annotations
+
+import pytest
+
+import kvstore
+from kvstore.client.over_http import nodes as asking
+from tests.kvstore.client.misbehaving import UNAVAILABLE, UNKNOWN, WRITTEN, Deed, HangsUp, Node, name_of, nodes, problem
+
+TAKES_NO_KEY = problem(400, "bad-parameter", parameter="idempotency")
+
+
+@pytest.mark.parametrize("deed", [HangsUp(), UNKNOWN], ids=name_of)
+async def test_the_same_is_sent_until_there_is_a_verdict(deed: Deed) -> None:
+    first, older = Node(deed, UNAVAILABLE, WRITTEN), Node(TAKES_NO_KEY)
+    async with nodes(first, older) as urls, kvstore.connect(urls, timeout=30) as client:
+        await client.put("k", "v", ttl=60)
+    sent = {
+        (one.headers["Idempotency-Key"], one.query["idempotency"], one.query["ttl"])
+        for one in first.heard + older.heard
+    }
+    assert [terms for _, *terms in sent] == [["auto", "60s"]]
+
+
+async def test_a_failed_condition_is_a_verdict_and_its_turn_is_handed_on() -> None:
+    node = Node(HangsUp(), problem(412, "version-mismatch", turn=7), WRITTEN)
+    async with nodes(node) as urls, kvstore.connect(urls) as client:
+        with pytest.raises(kvstore.VersionMismatch):
+            await client.put("k", "v", if_match="1")
+        await client.put("k", "v", if_match="2")
+    assert [one.headers["KV-Turn"] for one in node.heard] == ["0", "0", "7"]
+
+
+@pytest.mark.parametrize(
+    "later",
+    [
+        problem(503, "overloaded", headers={"Retry-After": "60"}),
+        problem(400, "bad-fence"),
+        problem(401, "unauthenticated"),
+    ],
+    ids=name_of,
+)
+async def test_no_other_refusal_ends_the_doubt(later: Deed) -> None:
+    node = Node(HangsUp(), later)
+    async with nodes(node) as urls, kvstore.connect(urls) as client:
+        with pytest.raises(kvstore.OutcomeUnknown) as caught:
+            await client.incr("k")
+    assert caught.value.idempotency_key == node.heard[0].headers["Idempotency-Key"]
+
+
+async def test_a_node_that_takes_no_key_gets_plain_writes_once_each(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(asking, "PLAIN_S", 600)
+    node = Node(TAKES_NO_KEY, WRITTEN, HangsUp(), TAKES_NO_KEY)
+    async with nodes(node) as urls, kvstore.connect(urls) as client:
+        await client.put("k", "v")
+        with pytest.raises(kvstore.OutcomeUnknown) as caught:
+            await client.put("k", "v")
+        with pytest.raises(kvstore.BadRequest):
+            await client.put("k", "v", idempotency_key="mine")
+    assert caught.value.idempotency_key is None
+    assert [one.query.get("idempotency") for one in node.heard] == ["auto", None, None, "required"]
+
+
+async def test_a_weak_write_bears_none() -> None:
+    node = Node(WRITTEN)
+    async with nodes(node) as urls, kvstore.connect(urls, consistency="weak") as client:
+        await client.put("k", "v")
+    assert "Idempotency-Key" not in node.heard[0].headers
