@@ -1,0 +1,50 @@
+"""A cache in front of a database, which a slow reader can't fill with an old row.
+
+Who misses leaves an empty placeholder before asking the database, and fills only that very one. A change of the row
+deletes the key, placeholder or not, so what was read before the change is never stored after it.
+"""
+
+import os
+import sqlite3
+from contextlib import closing, suppress
+
+import kvstore
+
+ENDPOINTS = os.environ.get("KVSTORE_ENDPOINTS", "127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003")
+TTL_S = 60
+"""So long an old row can stay where a writer died between its two steps."""
+
+
+def price_of(client, database, item):
+    """The price, and where it came from."""
+    key = f"cache/price/{item}"
+    found = client.get(key)
+    if found is not None and found.value:
+        return int(found.value), "cache"
+    placeholder = found or client.put(key, "", ttl=TTL_S)
+    (price,) = database.execute("SELECT price FROM prices WHERE item = ?", [item]).fetchone()
+    with suppress(kvstore.VersionMismatch):  # the row has changed, or another reader was quicker
+        client.put(key, str(price), if_match=placeholder, keep_ttl=True)
+    return price, "database"
+
+
+def set_price(client, database, item, price):
+    with database:
+        database.execute("REPLACE INTO prices VALUES (?, ?)", [item, price])
+    client.delete(f"cache/price/{item}")
+
+
+def main():
+    client = kvstore.connect(ENDPOINTS, timeout=30, consistency="strong")
+    with client, closing(sqlite3.connect(":memory:")) as database:
+        database.execute("CREATE TABLE prices (item TEXT PRIMARY KEY, price INTEGER)")
+        for new_price in range(1, 6):
+            set_price(client, database, "tea", new_price)
+            for _ in range(3):
+                price, source = price_of(client, database, "tea")
+                assert price == new_price
+                print(f"tea costs {price}, says the {source}")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,47 @@
+"""A leader with followers: one member gives the orders, all follow them, and when it goes the next takes over."""
+
+import asyncio
+import os
+
+import kvstore
+
+ENDPOINTS = os.environ.get("KVSTORE_ENDPOINTS", "127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003")
+MEMBERS = ("Ada", "Grace", "Edsger")
+STEPS_EACH = 2
+
+
+async def lead(client, name):
+    """Waits to be elected, and resigns after a few steps. Had it died, the next would lead when its lease is over."""
+    left = STEPS_EACH
+    while left:
+        try:
+            async with client.election("band", candidate=name, ttl=5) as election:
+                print(f"{name} leads in term {election.term}")
+                while left:
+                    # The fence refuses a leader that was deposed and does not know it yet.
+                    await client.incr("band/step", fence=election)
+                    left -= 1
+                    await asyncio.sleep(0.2)
+        except (kvstore.LockLost, kvstore.Fenced):
+            print(f"{name} was deposed, and stands again")
+
+
+async def follow(client, name):
+    """Need not know who leads."""
+    async with client.watch("band/step", values=True, initial=True) as orders:
+        async for order in orders:
+            step = int(order.value)
+            print(f"  {name} is at step {step}")
+            if step >= STEPS_EACH * len(MEMBERS):
+                return
+
+
+async def main():
+    async with kvstore.connect(ENDPOINTS, timeout=30) as client:
+        await client.put("band/step", "0", consistency="strong")
+        await asyncio.gather(*(role(client, name) for name in MEMBERS for role in (lead, follow)))
+        print("all have led, and all have followed")
+
+
+if __name__ == "__main__":
+    asyncio.run(main())

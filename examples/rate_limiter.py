@@ -1,0 +1,31 @@
+"""A rate limit that all servers share: a counter with a ceiling, which expires with its window."""
+
+import os
+import uuid
+from concurrent.futures import ThreadPoolExecutor
+
+import kvstore
+
+ENDPOINTS = os.environ.get("KVSTORE_ENDPOINTS", "127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003")
+
+
+def is_allowed(client, user, limit=20, window_s=60):
+    """The first request opens the window. One whose answer is lost is sent again by the client, and counts once."""
+    try:
+        client.incr(f"rate/{user}", max=limit, ttl=window_s)
+    except kvstore.OutOfRange:
+        return False
+    return True
+
+
+def main():
+    user, allowed = uuid.uuid4(), 0
+    client = kvstore.connect(ENDPOINTS, timeout=30)
+    with client, ThreadPoolExecutor(4) as servers:
+        for burst in range(1, 6):
+            allowed += sum(servers.map(lambda _: is_allowed(client, user), range(8)))
+            print(f"{allowed} of {8 * burst} requests were allowed")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,49 @@
+"""Settings that follow the store: read once, then kept current by a watch, without polling."""
+
+import os
+import threading
+import time
+
+import kvstore
+
+ENDPOINTS = os.environ.get("KVSTORE_ENDPOINTS", "127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003")
+
+
+def settings(client, prefix):
+    """Yields those below the prefix, anew after each change. Steps may be skipped; the last state always comes.
+
+    Keys arrive one by one: settings that must change together belong in one value.
+    """
+    current = {}
+    with client.watch(prefix, values=True, initial=True) as events:
+        for event in events:
+            name = event.key.removeprefix(prefix)
+            if event.kind == "put":
+                current[name] = event.value.decode()
+            else:  # deleted, or expired
+                current.pop(name, None)
+            yield dict(current)
+
+
+def operate(client):
+    """What somebody does meanwhile, anywhere."""
+    client.put("shop/config/banner", "Sale!", ttl=1)
+    for colour in ("red", "yellow", "green"):
+        time.sleep(0.3)
+        client.put("shop/config/colour", colour)
+
+
+def main():
+    with kvstore.connect(ENDPOINTS, timeout=30) as client:
+        client.put("shop/config/colour", "blue")
+        operator = threading.Thread(target=operate, args=[client])
+        operator.start()
+        for current in settings(client, "shop/config/"):
+            print("running with", current)
+            if current.get("colour") == "green" and "banner" not in current:
+                break
+        operator.join()
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,103 @@
+"""`python -m loadtests.jobs`: the queue of examples/job_queue.py on a fresh cluster, while nodes are killed.
+
+Each job adds 1 to a key of its own, so the store tells in the end which was lost and which took effect twice.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import time
+from collections import Counter
+
+import click
+
+import kvstore
+from examples import job_queue
+from kvstore.local_cluster import ClusterFailed
+from loadtests.cluster import RESTART_AFTER_S, LoadCluster, fresh_cluster
+
+TIMEOUT_S = 30.0
+STALLED_S = 120.0
+"""Without another job: the rest counts as lost."""
+LOOK_S = 0.1
+
+
+class Run:
+    """One producer, a worker with a client of its own for each lane, and who kills the nodes."""
+
+    def __init__(self, cluster: LoadCluster, jobs: int, workers: int, kills: int) -> None:
+        self._cluster, self._jobs, self._workers, self._kills = cluster, jobs, workers, kills
+        self._handed: Counter[tuple[int, kvstore.Fence]] = Counter()
+        self._began_s = self._last_job_s = time.monotonic()
+
+    async def is_sound(self) -> bool:
+        """Runs it, and says what became of the jobs."""
+        async with self._client() as client:
+            async with asyncio.TaskGroup() as tasks:
+                others = [tasks.create_task(self._work(lane)) for lane in range(self._workers)]
+                others.append(tasks.create_task(self._kill()))
+                await job_queue.submit(client, self._workers, list(range(self._jobs)))
+                while time.monotonic() < self._last_job_s + STALLED_S:
+                    if len(self._handed) >= self._jobs and not await client.count("queue/todo/"):
+                        break
+                    await asyncio.sleep(LOOK_S)
+                for task in others:
+                    task.cancel()
+            effects = Counter([entry.text async for entry in client.list("effects/", values=True)])
+        faults = {
+            "lost": self._jobs - effects.total(),
+            "applied twice": effects.total() - effects["1"],
+            "run twice under one fence": self._handed.total() - len(self._handed),
+        }
+        again = len(self._handed) - len({job for job, _ in self._handed})
+        self._say(
+            f"{effects.total():,} jobs done by {self._workers} workers, {again:,} begun anew under a higher fence"
+        )
+        self._say(", ".join(f"{count:,} {fault}" for fault, count in faults.items()))
+        return not any(faults.values())
+
+    async def _work(self, lane: int) -> None:
+        async with self._client() as client:
+            await job_queue.work(client, lane, self._handle)
+
+    async def _handle(self, job: int, fence: kvstore.Fence) -> kvstore.Incr:
+        self._handed[job, fence] += 1
+        self._last_job_s = time.monotonic()
+        return kvstore.Incr(f"effects/{job}")
+
+    async def _kill(self) -> None:
+        """One after another, evenly over the jobs, each once the one before is back."""
+        for number, name in zip(range(1, self._kills + 1), itertools.cycle(self._cluster.names)):
+            while len(self._handed) < self._jobs * number / (self._kills + 1):  # noqa: ASYNC110 - a count sets no event
+                await asyncio.sleep(LOOK_S)
+            await self._cluster.kill(name)
+            self._say(f"{name} is killed, with {len(self._handed):,} jobs handed out")
+            await asyncio.sleep(RESTART_AFTER_S)
+            await self._cluster.start(name)
+            await self._cluster.wait_ready()
+
+    def _client(self) -> kvstore.AsyncClient:
+        return kvstore.connect_async(self._cluster.urls.values(), timeout=TIMEOUT_S)
+
+    def _say(self, text: str) -> None:
+        click.echo(f"{time.monotonic() - self._began_s:6.1f} s  {text}")
+
+
+@click.command(context_settings={"show_default": True})
+@click.option("--jobs", type=click.IntRange(min=1), default=100_000)
+@click.option("--workers", type=click.IntRange(min=1), default=20)
+@click.option("--kills", type=click.IntRange(min=0), default=9, help="Of nodes; fewer where the run is over sooner.")
+def main(jobs: int, workers: int, kills: int) -> None:
+    """Hand jobs to workers while nodes are killed. Exit code 1 if one is lost, or done twice under its fence."""
+    try:
+        with fresh_cluster() as cluster:
+            is_sound = cluster.run(Run(cluster, jobs, workers, kills).is_sound())
+    except* (ClusterFailed, kvstore.KvstoreError) as failures:
+        click.echo(f"The run broke off: {failures.exceptions[0]}", err=True)
+        is_sound = False
+    raise SystemExit(0 if is_sound else 1)
+
+
+if __name__ == "__main__":
+    main()

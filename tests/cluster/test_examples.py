@@ -1,0 +1,42 @@
+"""Each file of examples/ runs to its end, although the node that it asks first dies under it."""
+
+from __future__ import annotations
+
+import signal
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from pathlib import Path
+
+from tests.cluster.harness import ClusterHarness, clean_environment
+
+EXAMPLES = Path(__file__).parents[2] / "examples"
+LAST_LINES = {
+    "cache": "tea costs 5, says the cache",
+    "job_queue": "300 jobs are done",
+    "leader": "all have led, and all have followed",
+    "rate_limiter": "20 of 40 requests were allowed",
+    "reload_config": "running with {'colour': 'green'}",
+}
+
+
+def hold_once_begun(example: subprocess.Popen[bytes]) -> None:
+    assert example.stdout is not None
+    example.stdout.read(1)
+    example.send_signal(signal.SIGSTOP)
+
+
+def test_the_recipes_outlive_a_node(tmp_path: Path) -> None:
+    with ClusterHarness(tmp_path) as cluster, ThreadPoolExecutor() as threads, ExitStack() as stack:
+        environment, running = clean_environment(KVSTORE_ENDPOINTS=",".join(cluster.endpoints)), {}
+        for path in EXAMPLES.glob("*.py"):
+            example = subprocess.Popen([sys.executable, "-u", path], bufsize=0, stdout=subprocess.PIPE, env=environment)
+            running[path.stem] = stack.enter_context(example)
+            stack.callback(example.kill)
+        list(threads.map(hold_once_begun, running.values()))
+        cluster.kill("n1")
+        for example in running.values():
+            example.send_signal(signal.SIGCONT)
+        ends = {name: (one.communicate()[0].decode().splitlines()[-1], one.returncode) for name, one in running.items()}
+    assert ends == {name: (line, 0) for name, line in LAST_LINES.items()}
