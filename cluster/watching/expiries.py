@@ -7,18 +7,19 @@ from __future__ import annotations
 
 import asyncio
 import heapq
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 from kvstore.cluster.protocol.messages import Reply, Unfit
 from kvstore.cluster.protocol.watch_messages import AskExpiring, Expiring
 from kvstore.cluster.repair.parts import Parts
 from kvstore.cluster.tasks import Tasks
 from kvstore.cluster.watching.asking import READS_AT_ONCE, RETRY_S, Asking
-from kvstore.cluster.watching.audience import Audience
+from kvstore.cluster.watching.audience import Audience, few
 from kvstore.cluster.watching.events import Blind, are_witnesses
 from kvstore.storage.engine import StorageError
 
 AHEAD_S = 60
+NEVER_MS = 1 << 60
 PAGE_KEYS, PAGE_S = 2_000, 20.0
 
 
@@ -42,9 +43,9 @@ class Expiries:
         self._heap: list[tuple[int, bytes]] = []
         self._reading: list[int] = []
         """When those were due that are being read."""
-        self._wanted: dict[bytes, int] = {}
-        self._searched: dict[bytes, int] = {}
-        """Prefixes that are to be searched and that are being, and from which moment on."""
+        self._wanted: set[bytes] = set()
+        self._wanted_ms = self._searched_ms = NEVER_MS
+        """From which moment on these prefixes are to be searched, and others are being."""
         self._searching: asyncio.Task[None] | None = None
         self.failing_since_s: float | None = None
 
@@ -52,7 +53,7 @@ class Expiries:
     def done_ms(self) -> int:
         """See Cursor.expired_ms."""
         waiting = [due_ms for due_ms, _ in self._heap[:1]]
-        return min([self._asking.now_ms(), *waiting, *self._reading, *self._wanted.values(), *self._searched.values()])
+        return min(self._asking.now_ms(), self._wanted_ms, self._searched_ms, *waiting, *self._reading)
 
     def expect(self, key: bytes, due_ms: int) -> None:
         """Its value may expire then; 0 is never. The earliest counts: the read tells of a later one."""
@@ -81,22 +82,24 @@ class Expiries:
 
     def search(self, prefixes: Iterable[bytes], from_ms: int) -> None:
         """Has the replicas asked what expires there, from then on."""
-        for prefix in prefixes:
-            self._wanted[prefix] = min(from_ms, self._wanted.get(prefix, from_ms))
+        self._wanted.update(prefixes)
+        self._wanted_ms = min(from_ms, self._wanted_ms) if self._wanted else NEVER_MS
         self._searching = self._tasks.keep_running(self._searching, self._search, "find what expires")
 
     async def _search(self) -> None:
         while self._wanted:
-            self._searched, self._wanted = self._wanted, {}
-            while not await self._ask_all():
+            prefixes, self._searched_ms = few(self._wanted), self._wanted_ms
+            self._wanted, self._wanted_ms = set(), NEVER_MS
+            while not await self._ask_all(prefixes):
                 self.failing_since_s = self.failing_since_s or self._asking.now_s()
                 await asyncio.sleep(RETRY_S)
-            self._searched, self.failing_since_s = {}, None
+            self._searched_ms, self.failing_since_s = NEVER_MS, None
             await asyncio.sleep(RETRY_S)  # those who come together share a search
 
-    async def _ask_all(self) -> bool:
+    async def _ask_all(self, prefixes: Sequence[bytes]) -> bool:
         topology, heard = self._asking.parts.topology(), set()
-        asked = [self._tasks.spawn(self._ask(slot), "ask") for slot in self._asking.reachable(topology.by_slot)]
+        slots = self._asking.reachable(topology.by_slot)
+        asked = [self._tasks.spawn(self._ask(slot, prefixes, self._searched_ms), "ask what expires") for slot in slots]
         for answer in asyncio.as_completed(asked):
             if (slot := await answer) is not None:
                 heard.add(slot)
@@ -104,10 +107,10 @@ class Expiries:
                 return True
         return False
 
-    async def _ask(self, slot: int) -> int | None:
+    async def _ask(self, slot: int, prefixes: Sequence[bytes], from_ms: int) -> int | None:
         """The slot, once it has told all."""
         until_ms = self._asking.now_ms() + 1000 * AHEAD_S
-        for prefix, from_ms in self._searched.items():
+        for prefix in prefixes:
             after: bytes | None = b""
             while after is not None:
                 page = await self._asking.ask(slot, AskExpiring(prefix, after, from_ms, until_ms), PAGE_S)

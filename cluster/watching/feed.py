@@ -72,7 +72,7 @@ class Feed:
 
     def expire_from(self, prefix: bytes, from_ms: int) -> None:
         """What expires there from that moment on is to be an event."""
-        self._expiries.search(filter(prefix.startswith, self._following.prefixes), from_ms)
+        self._expiries.search([prefix], from_ms)
 
     def id(self) -> str:
         """Of all that was told so far."""

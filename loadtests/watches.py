@@ -1,0 +1,100 @@
+"""Delay and memory of watches, on three fresh nodes with default settings: `python -m loadtests.watches`.
+
+All watch at n1, and one client writes through n2. A delay counts from when its put was sent.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import statistics
+import time
+from collections.abc import Sequence
+from typing import cast
+
+import click
+import psutil
+
+import kvstore
+from kvstore.cluster.tasks import until
+from kvstore.http.server import allow_files
+from kvstore.local_cluster import HOST
+from loadtests.cluster import LoadCluster, fresh_cluster
+
+AT_ONCE = 500
+LATE_S = 30.0
+_SENT = re.compile(rb'"value":"([0-9.]+)"')
+
+
+class Watcher(asyncio.Protocol):
+    """Does as little as it can: it shares the machine with the nodes."""
+
+    def __init__(self, prefix: str, delays_s: list[float]) -> None:
+        self._prefix, self._delays_s, self._rest = prefix, delays_s, b""
+        self.head: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        request = f"GET /v1/watch?prefix={self._prefix}&values=true HTTP/1.1\r\nHost: {HOST}\r\n\r\n"
+        cast(asyncio.Transport, transport).write(request.encode())
+
+    def data_received(self, data: bytes) -> None:
+        if not self.head.done():
+            self.head.set_result(data)
+        whole, _, self._rest = (self._rest + data).rpartition(b"\n")
+        self._delays_s += [time.monotonic() - float(sent) for sent in _SENT.findall(whole)]
+
+
+async def measure(cluster: LoadCluster, watchers: int, prefixes: int, puts: int, rate: float) -> None:
+    """Prints the figures. Raises ClickException where a watcher is refused, or events are missing."""
+    node = psutil.Process(cluster.processes["n1"].pid)
+    delays_s: list[float] = []
+    gets_s: list[float] = []
+
+    async def connect(number: int) -> None:
+        watcher = Watcher(f"load/{number % prefixes}/", delays_s)
+        await asyncio.get_running_loop().create_connection(lambda: watcher, HOST, cluster.base_port)
+        if not (head := await asyncio.wait_for(watcher.head, LATE_S)).startswith(b"HTTP/1.1 200"):
+            raise click.ClickException(f"watcher {number:,} was refused: {head.decode()}")
+
+    before, began_s = node.memory_info().rss, time.monotonic()
+    for first in range(0, watchers, AT_ONCE):
+        await asyncio.gather(*map(connect, range(first, min(first + AT_ONCE, watchers))))
+    each_kib = (node.memory_info().rss - before) / watchers / 1024
+    click.echo(f"{watchers:,} watchers in {time.monotonic() - began_s:.1f} s, {each_kib:.1f} KiB each")
+    expected, cpu_s, began_s = 0, sum(node.cpu_times()[:2]), time.monotonic()
+    async with (
+        kvstore.connect(cluster.urls["n2"], idempotent=False) as writer,
+        kvstore.connect(cluster.urls["n1"]) as reader,
+    ):
+        for number in range(puts):
+            await writer.put(f"load/{number % prefixes}/key", f"{time.monotonic():.6f}")
+            expected += len(range(number % prefixes, watchers, prefixes))
+            asked_s = time.monotonic()
+            await reader.get("beside")
+            gets_s.append(time.monotonic() - asked_s)
+            await asyncio.sleep(1 / rate)
+    await until(lambda: len(delays_s) >= expected, LATE_S)
+    click.echo(f"{len(delays_s):,} events: {_spread(delays_s)}\ngets at n1 meanwhile: {_spread(gets_s)}")
+    click.echo(f"n1: {sum(node.cpu_times()[:2]) - cpu_s:.1f} s of CPU in {time.monotonic() - began_s:.1f} s")
+    if len(delays_s) != expected:
+        raise click.ClickException(f"{expected:,} events were expected")
+
+
+def _spread(times_s: Sequence[float]) -> str:
+    cuts = statistics.quantiles(times_s, n=100, method="inclusive")
+    return f"median {1000 * cuts[49]:.1f} ms, p99 {1000 * cuts[98]:.1f} ms"
+
+
+@click.command(help=__doc__, context_settings={"show_default": True})
+@click.option("--watchers", default=10_000)
+@click.option("--prefixes", default=1_000, help="Among which they are shared out; a put concerns one.")
+@click.option("--puts", default=200)
+@click.option("--rate", default=20.0, help="Puts a second, at most.")
+def main(watchers: int, prefixes: int, puts: int, rate: float) -> None:
+    with fresh_cluster() as cluster:
+        allow_files(watchers)
+        cluster.run(measure(cluster, watchers, prefixes, puts, rate))
+
+
+if __name__ == "__main__":
+    main()
