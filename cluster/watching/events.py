@@ -32,6 +32,9 @@ class Event(NamedTuple):
 class Watcher(Protocol):
     """Who is told. None of these may wait."""
 
+    wants_values: bool
+    """Else an empty value may stand for a large one."""
+
     def tell(self, event: Event) -> None:
         """The next one."""
 

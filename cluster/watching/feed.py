@@ -10,6 +10,8 @@ from __future__ import annotations
 import asyncio
 from collections import OrderedDict, defaultdict
 
+from msgspec.structs import replace
+
 from kvstore.cluster.protocol.watch_messages import Note
 from kvstore.cluster.tasks import Tasks
 from kvstore.cluster.watching.asking import BLIND_S, READS_AT_ONCE, Asking
@@ -76,11 +78,10 @@ class Feed:
 
     def id(self) -> str:
         """Of all that was told so far."""
-        positions = {
-            slot: (log.boot, min(log.position, next(iter(notes)).position) if notes else log.position)
-            for slot, log in self._following.unbroken().items()
-            for notes in [self._by_log[slot]]
-        }
+        positions = {}
+        for slot, log in self._following.unbroken().items():
+            oldest = next(iter(self._by_log[slot]), None)
+            positions[slot] = log.boot, log.position if oldest is None else min(log.position, oldest.position)
         return str(Cursor(self._following.topology.epoch, self._expiries.done_ms, positions))
 
     async def run(self) -> None:
@@ -138,8 +139,9 @@ class Feed:
         voters = [one for one in topology.replicas_of(key) if one in votes]
         if is_intent(record) or topology.votes_of(key)(voters) < topology.majority:
             return
-        if note.is_whole and (told is not None or note.rank > self._forgotten):
-            self._close(key, record, [])
+        is_enough = note.is_whole or not any(watcher.wants_values for watcher in self.audience.of(key))
+        if is_enough and (told is not None or note.rank > self._forgotten):
+            self._close(key, record if note.is_whole else replace(record, value=b""), [])
         else:
             self._to_read[key] = None
             self._begin_reads()

@@ -49,7 +49,7 @@ class Watch:
 
     def __init__(self, watches: Watches, feed: Feed, prefix: bytes, after: str, watcher: Watcher) -> None:
         self._watches, self._feed, self._prefix, self._watcher = watches, feed, prefix, watcher
-        self.reset, self.end = watcher.reset, watcher.end
+        self.reset, self.end, self.wants_values = watcher.reset, watcher.end, watcher.wants_values
         self._after = after and str(Cursor.parse(after) or "0")
         """Stays his id until he has caught up."""
         self._ranks: dict[bytes, int] = {}

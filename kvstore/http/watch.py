@@ -126,7 +126,7 @@ class Stream(Answer):
         super().__init__(200, HEADERS + shared_with_origin(visit.head), b"")
         self._streams, self._visit, self.keep_alive = streams, visit, False
         self._connection = cast(Connection, visit.request.protocol)
-        self._values, self._is_chunked = visit.choice.values, visit.head.version == HttpVersion11
+        self.wants_values, self._is_chunked = visit.choice.values, visit.head.version == HttpVersion11
         self._sees_all = visit.caller.name is None
         self.watch: Watch | None = None
         self.is_due = self._is_flowing = self._was_reset = False
@@ -189,7 +189,7 @@ class Stream(Answer):
                 self.reset(TOO_SLOW)
             else:
                 self._streams.events += 1
-                self._keep(self._streams.encoded(event, self._values))
+                self._keep(self._streams.encoded(event, self.wants_values))
 
     def reset(self, reason: str) -> None:
         """See Watcher."""

@@ -151,7 +151,7 @@ class NodeConfig:
                                   lambda text: Level(one_of(*Level)(text)))
     value_bytes_max: int = _setting("BYTES", "1MiB", "the largest value", size(1, VALUE_BYTES_MAX_MAX))
     cache_bytes_max: int = _setting("BYTES", "128MiB", "records kept in memory", size(1 << 20, 1 << 40))
-    connections_max: int = _setting("COUNT", "4096", "HTTP connections open at once", whole_number(1, 1_000_000))
+    connections_max: int = _setting("COUNT", "16384", "HTTP connections open at once", whole_number(1, 1_000_000))
     requests_in_flight_max: int = _setting("COUNT", "4096", "requests worked on at once; more are told to come back",
                                            whole_number(1, 1_000_000))
     body_bytes_in_flight_max: int = _setting("BYTES", "256MiB", "request bodies in memory at once",

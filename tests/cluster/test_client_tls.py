@@ -91,3 +91,11 @@ def test_commands_take_the_files_before_and_behind_their_name_and_from_variables
     secret = node.files["key"].read_text()
     refused = cli("get", "k", ca, cert, KVSTORE_KEY=secret)
     assert (refused.code, secret.splitlines()[1][:20] in refused.err) == (ExitCode.USAGE, False)
+
+
+def test_a_watch_is_served_over_tls(node: Closed) -> None:
+    with node.connect() as client, client.watch("watched", values=True) as watch:
+        client.put("watched", bytes(500_000))
+        assert next(watch).value == bytes(500_000)
+    with node.connect(token="wrong") as client, pytest.raises(kvstore.NotAllowed):
+        client.watch()
