@@ -14,7 +14,20 @@ from kvstore.cli.verification.verdicts import judge_aloud, show_judgement
 from kvstore.verify.formats import FORMATS, INITIAL, guess_format, read_as
 from kvstore.verify.history import HistoryError
 
-WORKLOADS = ("register", "set", "counter", "lock", "vote", "convergence", "mixed", "bank", "incr", "repeat", "session")
+WORKLOADS = (
+    "register",
+    "set",
+    "counter",
+    "lock",
+    "vote",
+    "convergence",
+    "mixed",
+    "bank",
+    "incr",
+    "repeat",
+    "session",
+    "watch",
+)
 """As kvstore/verify/runs.py has them; written here, too, because --help must not pay for a client."""
 RATE_MAX, CONCURRENCY_MAX, SEED_MAX = 5_000, 200, 2**32
 FAULTS = (

@@ -84,6 +84,7 @@ _ASKED: Final[Mapping[str, _Needs]] = {
     Kind.ACQUIRE: {("ttl", "value"): _DURATION},
     Kind.FENCED_PUT: {**_VALUE, ("lock",): _TEXT, **_FENCE},
     Kind.TRANSFER: {**_VALUE, ("from",): _TEXT, ("to",): _TEXT, ("amount",): _WHOLE},
+    Kind.EVENT: {("watcher",): _PROCESS},
     Kind.REPEAT: {("value",): _TEXT},
 }
 """Of an invocation, by operation."""
@@ -91,6 +92,7 @@ _TOLD: Final[Mapping[str, _Needs]] = {
     Kind.READ: {("value", "version"): _ANY},
     Kind.READ_ALL: {("value",): _LIST},
     Kind.AUDIT: {("value",): _LIST, ("balances",): _BALANCES},
+    Kind.EVENT: {**_VALUE, ("version",): _VERSION},
     Kind.COUNT: {("value",): _NUMBER},
     Kind.ACQUIRE: {("fence", "value"): _WHOLE},
     **dict.fromkeys((Kind.VOTE, Kind.RESULT), _VALUE),

@@ -86,6 +86,8 @@ class Kind(StrEnum):
     """ok: `balances` by account, none below `min` if that is given; `value` lists the transfers that are in them."""
     REPEAT = "repeat"
     """One try of the request whose idempotency key is `value`. ok: `value` is its answer."""
+    EVENT = "event"
+    """What a `watcher` is told of `key`. ok: `value` (null: it is gone), `version`."""
 
 
 class HistoryError(Exception):

@@ -5,7 +5,18 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
-from kvstore.verify.checkers import bank, convergence, counters, locks, registers, repeats, sessions, sets, votes
+from kvstore.verify.checkers import (
+    bank,
+    convergence,
+    counters,
+    locks,
+    registers,
+    repeats,
+    sessions,
+    sets,
+    votes,
+    watches,
+)
 from kvstore.verify.checkers.registers import Budget
 from kvstore.verify.explain.minimal import explain_register
 from kvstore.verify.history import History, Kind, Operation
@@ -29,6 +40,7 @@ CHECKS: Final[Sequence[tuple[Callable[[Operation], bool], Callable[[History], Ju
     (_claims_a_session, sessions.check),
     (_of(Kind.TRANSFER, Kind.AUDIT), bank.check),
     (_of(Kind.REPEAT), repeats.check),
+    (watches.is_of_a_watcher, watches.check),
 )
 """The quick checks: (what gives it work, the check). Registers, which take a search, are apart."""
 

@@ -33,13 +33,13 @@ from kvstore.verify.workloads.edits import Increments, Repeats
 from kvstore.verify.workloads.keys import Convergence, Counters, Mixed, Registers, Sets
 from kvstore.verify.workloads.locks import Locks, Votes
 from kvstore.verify.workloads.sessions import Sessions
+from kvstore.verify.workloads.watches import Watches
 from kvstore.verify.workloads.worker import Journal, Worker, Workload
 
-NEWER: tuple[type[Workload], ...] = (Bank, Increments, Repeats, Sessions)
+OLDER: tuple[type[Workload], ...] = (Registers, Sets, Counters, Locks, Votes, Convergence, Mixed)
+NEWER: tuple[type[Workload], ...] = (Bank, Increments, Repeats, Sessions, Watches)
 """Of what came with transactions, and older nodes lack."""
-WORKLOADS: Mapping[str, type[Workload]] = {
-    kind.name: kind for kind in (Registers, Sets, Counters, Locks, Votes, Convergence, Mixed, *NEWER)
-}
+WORKLOADS: Mapping[str, type[Workload]] = {kind.name: kind for kind in OLDER + NEWER}
 TIMEOUT_S = 2.0
 """Of a call while faults may act: short, so that a worker whose node is away has another try soon."""
 FINISH_TIMEOUT_S = 15.0
@@ -104,9 +104,11 @@ class Load:
 
     async def __aenter__(self) -> Load:
         await self._open.enter_async_context(self._nodes)
-        for _, worker in self._workers:
+        for workload, worker in self._workers:
             await self._open.enter_async_context(worker.client)
             await self._open.enter_async_context(worker.nodes)
+            for work in workload.beside(worker):
+                self._open.push_async_callback(_cancel, asyncio.ensure_future(work))
         return self
 
     async def __aexit__(self, *raised: object) -> None:
@@ -207,6 +209,14 @@ class Load:
             WIPED_COPIES if any(KINDS[kind].loses_a_disk for kind in self.plan.faults) else 1,
             credentials=self.plan.credentials,
         )
+
+
+async def _cancel(task: asyncio.Future[None]) -> None:
+    """Raises what it has ended with, if it has."""
+    task.cancel()
+    await asyncio.wait([task])
+    if not task.cancelled():
+        task.result()
 
 
 LIVE_WITHIN_S = 5.0

@@ -2,12 +2,18 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from kvstore.cli.errors import ExitCode
+from kvstore.cli.progress import Progress
+from kvstore.verify.formats import read_as
+from kvstore.verify.judge import judge
+from kvstore.verify.runs import Plan, run_on_nodes
+from kvstore.verify.workloads import watches
 from tests.cluster.cli_runner import Cli, Ended
 from tests.cluster.harness import ClusterHarness
 from tests.verify.wrong_node import WrongNode
@@ -55,6 +61,39 @@ def test_a_lie_is_noticed(node: ClusterHarness, tmp_path: Path, flaw: str, workl
     assert check in {finding["check"] for finding in said["findings"]}
     assert Path(said["history"]).read_bytes()
     assert "<html" in Path(said["timeline"]).read_text()
+
+
+@pytest.mark.parametrize(
+    ("flaw", "workload", "says"),
+    [
+        ("half-transaction", "bank", "the sum is"),
+        ("torn-snapshot", "bank", "An audit of bank"),
+        ("no-compare", "bank", "An audit of bank"),
+        ("double-increment", "incr", "done twice"),
+        ("forgotten-key", "repeat", "two answers"),
+        ("forgotten-key", "repeat", "more than once"),
+        ("stale-read", "session", "itself, which is newer"),
+        ("lost-event", "watch", "the last state is"),
+        ("late-event", "watch", "went back"),
+        ("refused-but-applied", "watch", "which was refused"),
+    ],
+)
+def test_a_mistake_is_named(node: ClusterHarness, tmp_path: Path, flaw: str, workload: str, says: str) -> None:
+    with WrongNode(node.url("n1"), flaw) as wrong, pytest.MonkeyPatch.context() as patch, Progress() as progress:
+        patch.setattr(watches, "TOLD_WITHIN_S", 0.5)
+        for time_s in (0.5, 1, 2, 8, 30):
+            plan = Plan(tmp_path, time_s, workloads=[workload], rate=1000, seed=int(time_s))
+            asyncio.run(run_on_nodes(plan, {"n1": wrong.url}, progress))
+            if any(says in finding.what for finding in judge(read_as(plan.history, "jsonl")).findings):
+                return
+    pytest.fail(f"{wrong.lies} lies were not noticed")
+
+
+def test_what_an_older_version_lacks_is_left_out(node: ClusterHarness, tmp_path: Path) -> None:
+    with WrongNode(node.url("n1"), "older-version") as older:
+        ended = verify(older.url, tmp_path, "register,bank,watch", "0.3s")
+    assert ended.code == ExitCode.DONE, ended.err
+    assert "older version that lacks them: bank, watch" in ended.err
 
 
 def test_who_tells_the_truth_is_valid_and_nothing_of_the_run_is_left(node: ClusterHarness, tmp_path: Path) -> None:

@@ -8,6 +8,7 @@ import random
 import threading
 from collections.abc import Callable
 from types import TracebackType
+from typing import Any
 
 import aiohttp
 from aiohttp import web
@@ -15,7 +16,11 @@ from aiohttp import web
 OFTEN = 0.3
 """How often it lies where it could; the first time it surely does, or a slow machine might see an honest run."""
 HOP = {"content-length", "transfer-encoding", "connection", "host", "keep-alive"}
-FLAWS = ("none", "lost-write", "lost-element", "stale-read", "two-winners", "two-holders", "double-count")
+FLAWS = (
+    "none", "lost-write", "lost-element", "stale-read", "two-winners", "two-holders", "double-count",
+    "half-transaction", "torn-snapshot", "no-compare", "refused-but-applied", "double-increment", "forgotten-key",
+    "lost-event", "late-event", "older-version",
+)  # fmt: skip
 
 
 class WrongNode:
@@ -48,7 +53,7 @@ class WrongNode:
 
     async def _start(self) -> None:
         self._session = aiohttp.ClientSession(auto_decompress=False)
-        self._runner = web.ServerRunner(web.Server(self._serve))
+        self._runner = web.ServerRunner(web.Server(self._serve, handler_cancellation=True))
         await self._runner.setup()
         site = web.TCPSite(self._runner, "127.0.0.1", 0)
         await site.start()
@@ -59,8 +64,14 @@ class WrongNode:
         await self._runner.cleanup()
         await self._session.close()
 
-    async def _serve(self, request: web.BaseRequest) -> web.Response:
+    async def _serve(self, request: web.BaseRequest) -> web.StreamResponse:
         body = await request.read()
+        if request.path == "/v1/watch":
+            return await self._stream(request)
+        if request.path == "/v1/txn":
+            return await self._transact(request, json.loads(body))
+        if request.path.startswith("/v1/incr/") and self._errs("double-increment"):
+            await self._pass_on(request, body)
         if (lie := self._lie(request)) is not None and self._is_time_to_lie():
             return lie(request, body)
         answer = await self._pass_on(request, body)
@@ -69,6 +80,42 @@ class WrongNode:
             await self._count_again(request, body)
         return answer
 
+    async def _transact(self, request: web.BaseRequest, asked: dict[str, Any]) -> web.Response:
+        async def run(**instead: Any) -> web.Response:
+            return await self._pass_on(request, json.dumps(asked | instead).encode())
+
+        operations = asked["operations"]
+        if self._flaw == "older-version":
+            return web.json_response({"code": "no-such-route"}, status=404)
+        if operations[0]["op"] == "get":
+            if self._errs("torn-snapshot"):
+                parts = [json.loads((await run(operations=[one])).text or "") for one in operations]
+                return web.json_response({"results": [part["results"][0] for part in parts]})
+        elif self._errs("half-transaction"):
+            return await run(operations=operations[1:])
+        answer = await run()
+        if answer.status == 412 and self._errs("no-compare"):
+            return await run(compare=[])
+        if answer.status == 412 and self._errs("refused-but-applied"):
+            await run(compare=[])
+        return answer
+
+    async def _stream(self, request: web.BaseRequest) -> web.StreamResponse:
+        async with self._session.get(self._target + request.raw_path) as answer:
+            passed = web.StreamResponse(status=answer.status, headers={"Content-Type": answer.content_type})
+            await passed.prepare(request)
+            before = b""
+            while block := await answer.content.readuntil(b"\n\n"):
+                if b"data:" not in block:
+                    await passed.write(block)
+                elif not self._errs("lost-event"):
+                    await passed.write(block + before * self._errs("late-event"))
+                    before = block
+        return passed
+
+    def _errs(self, flaw: str) -> bool:
+        return self._flaw == flaw and self._is_time_to_lie()
+
     def _is_time_to_lie(self) -> bool:
         is_time = not self.lies or self._dice.random() < OFTEN
         self.lies += is_time
@@ -76,6 +123,8 @@ class WrongNode:
 
     async def _pass_on(self, request: web.BaseRequest, body: bytes) -> web.Response:
         headers = {name: value for name, value in request.headers.items() if name.lower() not in HOP}
+        if "Idempotency-Key" in headers and self._errs("forgotten-key"):
+            headers["Idempotency-Key"] += f"-{self.lies}"
         url = self._target + request.raw_path
         async with self._session.request(request.method, url, headers=headers, data=body or None) as answer:
             said = {name: value for name, value in answer.headers.items() if name.lower() not in HOP}

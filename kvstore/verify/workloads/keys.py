@@ -41,8 +41,7 @@ class Registers(Workload):
 
     async def step(self, worker: Worker) -> None:
         """One call."""
-        key = self._key(self._calls, worker.dice.randrange(KEYS_AT_ONCE))
-        self._calls += 1
+        key = self._next_key(worker)
         (kind,) = worker.dice.choices(list(self.chances), list(self.chances.values()))
         level: Consistency = worker.dice.choice(WEAK_LEVELS) if kind.startswith("weak-") else "strong"
         match kind.removeprefix("weak-"):
@@ -58,6 +57,10 @@ class Registers(Workload):
     def final_looks(self, worker: Worker) -> Looks:
         """Reads every key once more."""
         return (read(worker, key) for key in self._all_keys())
+
+    def _next_key(self, worker: Worker) -> str:
+        self._calls += 1
+        return self._key(self._calls - 1, worker.dice.randrange(KEYS_AT_ONCE))
 
     def _key(self, calls: int, place: int) -> str:
         """After so many calls."""

@@ -17,7 +17,7 @@ import copy
 import random
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator
 from dataclasses import dataclass, field
 from itertools import count
 from typing import Any, Generic, TypeVar
@@ -122,6 +122,11 @@ class Worker:
         """For who decides on node, headers and repetition in the client's place. Raises KvstoreError."""
         return await self.nodes.ask(request, self.store.timeout_s)
 
+    def witness(self, watcher: int, key: str, value: str | None, version: str) -> None:
+        """Records an event that has come to that process."""
+        call = self._journal.recorder.begin(watcher, Kind.EVENT, key, workload=self._workload, watcher=watcher)
+        self._journal.recorder.end(call, Outcome.OK, value=value, version=version)
+
     def writing(self, level: Consistency) -> dict[str, Any]:
         """How the client writes at that level."""
         return {"consistency": level, "w": None if level == "strong" else self._weak_copies}
@@ -202,6 +207,10 @@ class Workload(ABC):
     @abstractmethod
     async def step(self, worker: Worker) -> None:
         """One call or a few. Never raises for what a cluster may do."""
+
+    def beside(self, worker: Worker) -> Iterable[Coroutine[Any, Any, None]]:
+        """What runs all the while, and is cancelled after the final looks."""
+        return ()
 
     async def finish(self, worker: Worker) -> bool:
         """Everything is healed: the final looks of one worker. False when some had no answer."""

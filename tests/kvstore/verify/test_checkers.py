@@ -264,3 +264,40 @@ def test_one_broken_promise_is_enough() -> None:
 
     assert judgement.verdict is Verdict.VIOLATED
     assert [finding.check for finding in judgement.findings] == ["vote"]
+
+
+def transfer(name: str, outcome: str = "ok") -> list[dict[str, Any]]:
+    return one(name, "transfer", "b", outcome, **{"value": name, "from": "a", "to": "b", "amount": 5})
+
+
+def audit(names: str, a: int, b: int) -> list[dict[str, Any]]:
+    return one(f"of {names}", "audit", "b", min=-5, told_value=list(names), told_balances={"a": a, "b": b})
+
+
+def summed(process: int, by: int, told: int) -> list[dict[str, Any]]:
+    return one(process, "increment", "c", value=by, max=9, told_sum=told)
+
+
+def at_once(*calls: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    return [call[place] for place in (0, 1) for call in calls]
+
+
+@pytest.mark.parametrize(
+    ("calls", "says"),
+    [
+        ([transfer("x"), audit("", 0, 0)], "was lost"),
+        ([transfer("x", "conflict"), audit("x", -5, 5)], "nobody had added"),
+        ([transfer("x", "unknown"), audit("x", 0, 0)], "books come to {'a': -5, 'b': 5}"),
+        ([transfer("x"), transfer("y"), audit("xy", -10, 10)], "below -5"),
+        ([at_once(transfer("x"), transfer("y"), audit("x", -5, 5), audit("y", -5, 5))], "no one order"),
+        ([at_once(summed(1, 2, 2), summed(2, 3, 3))], "neither has the other"),
+        ([summed(1, 5, 5), summed(2, 5, 10)], "above its limit"),
+    ],
+)
+def test_transfers_and_sums_that_cannot_be(calls: list[list[dict[str, Any]]], says: str) -> None:
+    assert says in what(judge(in_a_row(*calls)))
+
+
+def test_a_transfer_of_unknown_outcome_may_come_late_or_never() -> None:
+    calls = [transfer("x", "unknown"), transfer("y", "unknown"), audit("", 0, 0), audit("y", -5, 5)]
+    assert judge(in_a_row(*calls)).verdict is Verdict.VALID
