@@ -65,7 +65,9 @@ def _workloads(text: str) -> tuple[str, ...]:
 @option("--workload", type=Read("list", _workloads), metavar="LIST", default="all", help=f"{', '.join(WORKLOADS)}.")
 @option("--time", "time_s", type=DURATION, help="How long. [default: 30s, 60s with --local]")
 @option(
-    "--rate", type=click.IntRange(1, RATE_MAX), default=150, help="Steps a second at most, of all clients together."
+    "--rate",
+    type=click.IntRange(1, RATE_MAX),
+    help="Steps a second at most, of all clients together. [default: 150, 110 with --local]",
 )
 @option("--concurrency", type=click.IntRange(1, CONCURRENCY_MAX), default=3, help="Clients of each workload.")
 @option("--seed", type=click.IntRange(0, SEED_MAX), help="Draws calls and faults; another one each time.")

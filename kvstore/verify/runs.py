@@ -11,7 +11,7 @@ import random
 import secrets
 import time
 from collections.abc import Mapping, Sequence
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Protocol
@@ -183,11 +183,13 @@ class Load:
 
     async def _steps(self, workload: Workload, worker: Worker, over: asyncio.Event) -> None:
         now_s = asyncio.get_running_loop().time
-        interval_s = len(self._workers) / self.plan.rate
+        interval_s = sum(one.share for one, _ in self._workers) / workload.share / self.plan.rate
         next_s = now_s() + worker.dice.random() * interval_s
         while not over.is_set():
             if (wait_s := next_s - now_s()) > 0:
-                await asyncio.sleep(wait_s)
+                with suppress(TimeoutError):
+                    await asyncio.wait_for(over.wait(), wait_s)
+                    return
             next_s = max(next_s + interval_s, now_s())  # what could not be done in its time is not made up for
             if worker.was_in_vain and workload.backs_off and worker.dice.randrange(workload.backs_off):
                 continue

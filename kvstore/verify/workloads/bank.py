@@ -23,6 +23,7 @@ class Bank(Rotating):
     """Each account has a book, to which the transfers from it append their names."""
 
     name = "bank"
+    share = 0.3
     team = 4
     backs_off = 8
 

@@ -54,6 +54,7 @@ class Repeats(Rotating):
     """Appends to a list, which is judged as a set; and other writes to a key beside it, judged by their answers."""
 
     name = "repeat"
+    share = 0.2
     roams = True
 
     async def step(self, worker: Worker) -> None:

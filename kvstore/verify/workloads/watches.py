@@ -37,6 +37,7 @@ class Watches(Registers):
     name = "watch"
     chances = {Kind.PUT: 0.4, Kind.CAS: 0.2, Kind.DELETE: 0.2, Kind.WEAK_PUT: 0.2}  # noqa: RUF012
     calls_each = 10
+    share = 0.5
     team = 3
 
     def beside(self, worker: Worker) -> Iterable[Coroutine[Any, Any, None]]:

@@ -193,6 +193,8 @@ class Workload(ABC):
     """Steps while faults act, final looks once all is well again."""
 
     name: str
+    share = 1.0
+    """Of the rate, beside other workloads: less where a step takes many rounds."""
     team: int | None = None
     """So many workers share their keys, and further ones get others; None: all do."""
     backs_off = 0
