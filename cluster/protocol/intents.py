@@ -172,6 +172,11 @@ _encode = msgpack.Encoder().encode
 _decode_intent, _decode_decision = msgpack.Decoder(Intent).decode, msgpack.Decoder(Decision).decode
 
 
+def keeps_others_waiting(change: object) -> bool:
+    """Whether it is a step of who holds keys. To refuse it for overload would make that worse."""
+    return change.holds_others if isinstance(change, Lock) else isinstance(change, Unlock | Decide)
+
+
 def intent_of(record: Record | None) -> Intent | None:
     """Of a record that has come with its value."""
     return _decode_intent(record.value or b"") if record is not None and is_intent(record) else None

@@ -82,7 +82,7 @@ class Transaction:
     def _locked(self, key: bytes, outcome: Outcome) -> Failed | Unavailable | Overloaded | None:
         """What stands in the way, if anything. An edit that failed at any moment is reason enough to apply none."""
         if not isinstance(outcome, Settled | Conflict):
-            if outcome != BUSY:
+            if not isinstance(outcome, Overloaded):  # to unlock in vain would take a turn at a key that has too few
                 self.intents[key] = None
             return outcome if isinstance(outcome, Unavailable | Overloaded) else BUSY
         self._replicas = outcome.replicas
@@ -101,7 +101,7 @@ class Transaction:
         """To lock what one holds changes nothing, and tells of the intent."""
         if len(self.intents) == 1:
             return None
-        outcomes = await self._propose([(key, Lock(self.attempt, ())) for key in self.intents])
+        outcomes = await self._propose([(key, Lock(self.attempt, (), holds_others=True)) for key in self.intents])
         found = [intent_of(one.record) if isinstance(one, Settled) else None for one in outcomes]
         return None if found == list(self.intents.values()) else BUSY
 

@@ -168,9 +168,11 @@ class Transactions:
 
         while True:
             outcomes = [await one for one in [begin(*step) for step in steps]]
-            for outcome in outcomes:
+            for (key, step), outcome in zip(steps, outcomes, strict=True):
                 if isinstance(outcome, Settled) and outcome.record is not None:
                     self._context.ballots.absorb(outcome.record.ballot)
+                elif type(step) is Unlock and not isinstance(outcome, Settled):  # once more, with time of its own
+                    self._submit(key, step, 0, self._now_s() + RESOLVE_S)
             is_open = any(type(step) is Decide for _, step in steps) and not isinstance(outcomes[0], Settled)
             if not is_open or self._now_s() + PAUSE_S >= deadline_s:
                 return outcomes

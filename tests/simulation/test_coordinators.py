@@ -1,7 +1,8 @@
-"""A transaction's coordinator fails before each of its steps, and with many transactions that wait for one key."""
+"""Transactions get on, in virtual time: where their coordinators fail, and where too many want one key."""
 
 from __future__ import annotations
 
+import asyncio
 from dataclasses import replace
 from functools import partial
 
@@ -10,6 +11,8 @@ import pytest
 from kvstore.cluster.protocol import intents
 from kvstore.cluster.transactions import transactions
 from tests.simulation.coordinators import END_S, FATES, QUIET, STEPS, block_nobody, fail
+from tests.simulation.ledger import LOGS
+from tests.simulation.transactors import Transactor
 from tests.simulation.world import World, run_seed
 
 
@@ -21,6 +24,24 @@ def test_a_coordinator_that_fails_at_any_step_blocks_nobody_for_long(fate: str) 
 @pytest.mark.parametrize("fate", FATES)
 def test_nor_do_its_transactions_that_stand_in_line(fate: str) -> None:
     run_seed(0, QUIET, script=partial(block_nobody, fate=fate, steps=range(150, 153), transfers=30))
+
+
+def test_a_key_that_too_many_want_serves_as_many_as_ever() -> None:
+    async def served(world: World, clients: int) -> int:
+        began_s = world.loop.time()
+
+        async def append(client: Transactor) -> None:
+            while world.loop.time() < began_s + 4:
+                await asyncio.sleep(client.random.random() / 10)
+                await client.carry_out(client.node(), [client.line_in(LOGS[0])])
+
+        await asyncio.gather(*(append(Transactor(world, f"t{number}", number)) for number in range(clients)))
+        return sum(began_s + 1 < deal.end < began_s + 4 for deal in world.ledger.deals)
+
+    async def script(world: World) -> None:
+        assert 0 < 0.8 * await served(world, 4) <= await served(world, 80)
+
+    run_seed(0, replace(QUIET, timeout_s=1.0, delay_s=0.005, commit_s=0.01, repeated=1.0), script=script)
 
 
 def test_decisions_that_were_left_open_are_closed_and_purged(monkeypatch: pytest.MonkeyPatch) -> None:

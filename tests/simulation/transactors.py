@@ -138,7 +138,7 @@ class Transactor(Client):
         """From one account to another, with a line in a log."""
         giver, taker = self.random.sample(ACCOUNTS, 2)
         edits = [(giver, Edit(Add(str(-amount), least=str(-OVERDRAFT)))), (taker, Edit(Add(str(amount))))]
-        return [*edits, self._line(self.random.choice(LOGS))]
+        return [*edits, self.line_in(self.random.choice(LOGS))]
 
     async def snapshot(self, process: str, timeout_s: float = 0.0) -> Any:
         """Of all accounts and logs."""
@@ -147,9 +147,10 @@ class Transactor(Client):
     async def append(self, process: str) -> None:
         """To one log; now and then so many at once that they are proposed as one."""
         log, count = self.random.choice(LOGS), self.random.choice((1, 1, BURST_MAX))
-        await asyncio.gather(*(self.carry_out(self.node(), [self._line(log)]) for _ in range(count)))
+        await asyncio.gather(*(self.carry_out(self.node(), [self.line_in(log)]) for _ in range(count)))
 
-    def _line(self, log: bytes) -> tuple[bytes, Edit]:
+    def line_in(self, log: bytes) -> tuple[bytes, Edit]:
+        """One that no other request appends."""
         return log, Edit(Append(f"{self._new_value()}\n".encode(), "", 1 << 20))
 
 

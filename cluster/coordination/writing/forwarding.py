@@ -25,6 +25,7 @@ from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.pressure.admission import Admission
 from kvstore.cluster.protocol.changes import Merge, Put
 from kvstore.cluster.protocol.edits import Edit, Edited
+from kvstore.cluster.protocol.intents import keeps_others_waiting
 from kvstore.cluster.protocol.messages import (
     Answer,
     Change,
@@ -157,7 +158,7 @@ class Forwards:
             respond(token, Unfit(why_unfit))
             return
         self.admission.look(began_s)
-        if not self.admission.can_make(left_s):
+        if not self.admission.can_make(left_s) and not keeps_others_waiting(changes[0][1]):
             self.admission.refused += count
             refusal = Overloaded(self.admission.expected_s())
             many = ForwardedMany([(place, refusal) for place in range(count)], is_last=True)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
+from itertools import takewhile
 
 from kvstore.cluster.coordination.drive import Context, Watched
 from kvstore.cluster.coordination.writing.batch import Write, tell
@@ -19,6 +20,8 @@ from kvstore.storage.record import Record
 
 PATIENCE_S = 0.25
 """How long an intent stands before it is asked whether its coordinator is still at work, and between two askings."""
+LONG, HOLDS_LEFT_MIN = 8, 2
+"""Where so many wait, who gets the key should have so many times as long left as the one before has held it."""
 NEVER = float("inf")
 
 
@@ -47,6 +50,11 @@ class Line(Watched):
         else:
             self.patience_s = NEVER
             self._lines.look_after(self, self.holder)
+
+    def pass_over(self, until_s: float) -> None:
+        """The first go to the end if their time is up by then. In a long line all would else get the key too late."""
+        hopeless = takewhile(lambda write: write[0].deadline_s < until_s and _is_first_lock(write), self.waiting)
+        self.waiting.rotate(-len(list(hopeless)))
 
     def turn_away(self, slot: int) -> None:
         """That coordinator seems gone: each of its locks would hold the key in vain. If it lives, it asks again."""
@@ -111,7 +119,10 @@ class Lines:
 
     def let_go(self, line: Line) -> None:
         """Nobody holds it: those go on that are before the next who will, and that one."""
-        line.holder, line.patience_s = None, self.context.clock.monotonic_s() + PATIENCE_S
+        now_s = self.context.clock.monotonic_s()
+        line.holder, line.patience_s = None, now_s + PATIENCE_S
+        if len(line.waiting) >= LONG:
+            line.pass_over(now_s + HOLDS_LEFT_MIN * (now_s - line.since_s))
         going: list[Write] = []
         while line.waiting and not (going and type(_change_of(going[-1])) is Lock):
             going.append(line.waiting.popleft())
@@ -128,6 +139,10 @@ def _change_of(write: Write) -> object:
 
 def _is_lock_of(write: Write, slot: int) -> bool:
     return isinstance(change := _change_of(write), Lock) and change.attempt.slot == slot
+
+
+def _is_first_lock(write: Write) -> bool:
+    return isinstance(change := _change_of(write), Lock) and not change.holds_others
 
 
 def _holds_others(write: Write) -> bool:

@@ -37,7 +37,7 @@ from kvstore.cluster.coordination.writing.rounds import Round, Turn, messages_of
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.protocol.changes import Compute, Computed, Merge, Put, Settle, is_plain_put
 from kvstore.cluster.protocol.edits import Edit
-from kvstore.cluster.protocol.intents import Lock, Unlock
+from kvstore.cluster.protocol.intents import Lock, Unlock, keeps_others_waiting
 from kvstore.cluster.protocol.messages import Accept, AcceptMany, Change, Outcome, Prepare, PrepareMany, Settled
 from kvstore.cluster.protocol.prepared import Prepared, PreparedBallots
 from kvstore.cluster.protocol.proposer import (
@@ -108,7 +108,8 @@ class Primary:
         queue = self.queues[key]
         if queue is None:
             queue = self.queues[key] = KeyQueue()
-        if wait_s := queue.too_long_s(self._now_s(), write[0].deadline_s):
+        wait_s = queue.too_long_s(self._now_s(), write[0].deadline_s)
+        if wait_s and not keeps_others_waiting(write[0].changes[write[1]][1]):
             self.refused += 1
             tell(write, Overloaded(wait_s))
         else:
