@@ -12,24 +12,11 @@ from msgspec import UNSET, UnsetType
 
 from kvstore.cli.ending import change
 from kvstore.cli.errors import CommandFailed, ExitCode
-from kvstore.cli.options import (
-    DURATION,
-    Choices,
-    option,
-    silence_as_unreachable,
-    together,
-    with_store,
-)
+from kvstore.cli.options import DURATION, Choices, option, silence_as_unreachable, together, with_store
 from kvstore.cli.output import note, show_fields, visible
 from kvstore.client.arguments import idempotency_key_of, maybe
 from kvstore.client.store import Store, Terms
-from kvstore.client.values import (
-    Entry,
-    Fence,
-    Receipt,
-    Value,
-    Written,
-)
+from kvstore.client.values import Entry, Fence, Receipt, Value, Written
 from kvstore.durations import seconds_of
 from kvstore.errors import KvstoreError
 from kvstore.paths import value_members

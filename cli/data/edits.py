@@ -20,24 +20,10 @@ from kvstore.cli.data.asking import (
     version_of,
 )
 from kvstore.cli.data.value_files import value_of
-from kvstore.cli.options import (
-    DURATION,
-    KEY,
-    Choices,
-    Command,
-    editing_options,
-    option,
-    together,
-)
+from kvstore.cli.options import DURATION, KEY, Choices, Command, editing_options, option, together
 from kvstore.cli.output import show_fields, visible, write_bytes
 from kvstore.client.arguments import checked
-from kvstore.client.values import (
-    Append,
-    Edit,
-    GetSet,
-    Incr,
-    Touch,
-)
+from kvstore.client.values import Append, Edit, GetSet, Incr, Touch
 from kvstore.errors import NotFound
 
 _edit_options = together([if_match_option, fence_option, editing_options])

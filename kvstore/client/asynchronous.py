@@ -11,26 +11,11 @@ from functools import partial, wraps
 from typing import Any, Concatenate, ParamSpec, Self, TypeVar
 
 from kvstore.client import prefixes
-from kvstore.client.arguments import (
-    checked_for_batch,
-    json_of,
-    maybe,
-    seconds_of,
-    text_of,
-    whole_of,
-)
+from kvstore.client.arguments import checked_for_batch, json_of, maybe, seconds_of, text_of, whole_of
 from kvstore.client.keys import AsyncKeys, AsyncSession, told
 from kvstore.client.locking import AsyncElection, AsyncHold, AsyncLock, Clock
 from kvstore.client.store import Opened, Results, Store, Terms
-from kvstore.client.values import (
-    Consistency,
-    Count,
-    Decision,
-    Entry,
-    LockInfo,
-    LockInfos,
-    Operation,
-)
+from kvstore.client.values import Consistency, Count, Decision, Entry, LockInfo, LockInfos, Operation
 from kvstore.client.watching import AsyncWatch
 from kvstore.errors import BadRequest
 

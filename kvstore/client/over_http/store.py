@@ -34,14 +34,7 @@ from kvstore.client.over_http.requests import (
 )
 from kvstore.client.store import CALLER, TIMEOUT_S, Part, Results, Terms
 from kvstore.durations import duration_text
-from kvstore.errors import (
-    BadRequest,
-    KvstoreError,
-    LockLost,
-    OutcomeUnknown,
-    ReadFailed,
-    VersionMismatch,
-)
+from kvstore.errors import BadRequest, KvstoreError, LockLost, OutcomeUnknown, ReadFailed, VersionMismatch
 from kvstore.limits import LIST_LIMIT_MAX
 from kvstore.paths import BATCH, COUNT, HELD_LOCKS, LISTING
 
