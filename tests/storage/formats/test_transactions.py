@@ -1,0 +1,61 @@
+"""What protocol 6 has added, on the wire and in the values of records: later versions must read it."""
+
+from __future__ import annotations
+
+from kvstore.cluster.link.frames import Replies, Requests, decode_replies, decode_requests
+from kvstore.cluster.protocol import edits, intents
+from kvstore.cluster.protocol import watch_messages as watch
+from kvstore.cluster.protocol.messages import AskRunning, Forward, Forwarded, Running
+from kvstore.cluster.requests import Fence
+from kvstore.storage.record import Record
+
+OLD, NEW = Record(2, 1, False, b"old", "t"), Record(3, 3, False, b"new", "t")
+ATTEMPT = intents.Attempt(register=b"r", number=1, slot=2, began_ms=3)
+EDITED = edits.Edited(origin=1, size=2, expires_at_ms=3, told=OLD, replicas=("n1",))
+UNSUITABLE = edits.Unsuitable(reason="out-of-range", version=1, number="2")
+VERDICT = intents.Verdict(number=1, versions={b"k": 3}, fingerprint=b"f", answer=intents.Applied([EDITED]))
+ACTIONS = edits.Get(), edits.Set(b"v", "t", keeps_ttl=True), edits.Add(by="1", most="2"), edits.Append(b"v", "t", 9)
+CHANGES = [
+    edits.Edit(edits.Touch(), equals=b"v", fence=Fence("l", 1), ttl_ms=2, turn=3, now_ms=4),
+    intents.Lock(ATTEMPT, tuple(map(edits.Edit, ACTIONS)), waits=True, now_ms=1),
+    intents.Unlock(ATTEMPT, committed=3),
+    intents.Decide(ATTEMPT, intents.Verdict(1, {}, b"", edits.Failed(place=2, why=UNSUITABLE))),
+    intents.Close(number=1),
+]
+REQUESTS = [
+    *(Forward(b"k", change, 2, 9) for change in CHANGES),
+    AskRunning(number=1),
+    watch.Follow(prefixes=(b"p",), boot=1, position=2, waiter=3, back=4),
+    watch.AskExpiring(prefix=b"p", after=b"k", from_ms=1, until_ms=2),
+]
+REPLIES = [
+    Forwarded(EDITED),
+    Running(True),
+    watch.Notes(boot=1, position=2, notes=[watch.Note(1, b"k", NEW, True, rank=6, was=2)], is_unbroken=False),
+    watch.Expiring(moments=[(b"k", 1)], complete=True),
+]
+
+
+def test_protocol_6_is_read_as_it_was_written() -> None:
+    requests = bytes.fromhex(
+        "950708099892009504c4016b98049105920000c4017692a16c01020304020992019504c4016b960594c4017201020394980491019200"
+        "00c0c000000098049502c40176a174c3c2920000c0c000000098049403a131c0a132920000c0c000000098049404c40176a174099200"
+        "00c0c0000000c3c201020992029504c4016b930694c4017201020303020992039504c4016b930794c40172010203940180c400930202"
+        "9508ac6f75742d6f662d72616e676501a13290020992049504c4016b92080102099205923c019206963d91c40170010203049207953e"
+        "c40170c4016b0102c400"
+    )
+    replies = bytes.fromhex(
+        "9407949200921b9607010203970201c2c4036f6c64a17400c091a26e319201923cc39202963d0102919601c4016b970303c2c4036e65"
+        "77a17400c0c30602c2c39203933e9192c4016b01c30000"
+    )
+    assert decode_requests(requests) == Requests(7, 8, 9, list(enumerate(REQUESTS)))
+    assert decode_replies(replies) == Replies(7, list(enumerate(REPLIES)))
+
+
+def test_intents_and_decisions_are_read_as_they_were_written() -> None:
+    intent = bytes.fromhex("9494c4017201020303970201c2c4036f6c64a17400c0970303c2c4036e6577a17400c0")
+    decision = bytes.fromhex("94940181c4016b03c401669201919607010203970201c2c4036f6c64a17400c091a26e31910405c3")
+    found = intents.intent_of(Record(3, 1, False, intent, "\0intent"))
+    assert found == intents.Intent(ATTEMPT, version=3, before=OLD, after=NEW)
+    found = intents.decision_of(Record(3, 3, False, decision))
+    assert found == intents.Decision(VERDICT, aborted=(4,), kept_until_ms=5, is_needed=True)
