@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from msgspec import Struct
 
-from kvstore.cluster.protocol.edits import Edit, Failed
+from kvstore.cluster.protocol.edits import Edit, Failed, Set
 from kvstore.cluster.protocol.intents import Applied
 from kvstore.cluster.requests import BadFence, NoRoom, Overloaded, Unavailable, Unknown
 
@@ -30,6 +30,11 @@ class TransactionRequest(Struct, frozen=True):
     """Replicas that must have each key on disk: a majority at least."""
     timeout_s: float
     once: Once | None = None
+
+    @property
+    def only_deletes(self) -> bool:
+        """Whether it is one that a plain deletion could do as well."""
+        return [edit.action for _, edit in self.edits] == [Set(None)]
 
 
 class Ended(Struct, frozen=True):

@@ -39,7 +39,7 @@ from kvstore.cluster.protocol.messages import (
 )
 from kvstore.cluster.protocol.room import REGISTER
 from kvstore.cluster.repair.parts import Parts
-from kvstore.cluster.requests import Conflict, Overloaded, Unavailable, Unknown
+from kvstore.cluster.requests import Conflict, NoRoom, Overloaded, Unavailable, Unknown
 from kvstore.cluster.tasks import settle, until
 from kvstore.cluster.transactions import transaction
 from kvstore.cluster.transactions.outcomes import Ended, NotYetSupported, TransactionOutcome, TransactionRequest
@@ -148,12 +148,14 @@ class Transactions:
         wanted = partition_of(min(key for key, _ in request.edits), partitions)
         return next(near for tried in count() if partition_of(near := register + b"%x" % tried, partitions) == wanted)
 
-    def _why_unavailable(self, request: TransactionRequest, register: bytes) -> Unavailable | None:
+    def _why_unavailable(self, request: TransactionRequest, register: bytes) -> Unavailable | NoRoom | None:
         """Asked before anything is locked: an intent that can't be decided would close its key to everybody."""
-        topology = self._parts.topology()
+        topology, writable = self._parts.topology(), self._context.roster.writable
         for key, needed in [(register, topology.majority), *((key, request.needed) for key, _ in request.edits)]:
-            alive = self._context.roster.writable(topology.replicas_of(key))
+            alive = writable(slots := topology.replicas_of(key))
             if (got := topology.votes_of(key)(alive)) < min(needed, topology.n):
+                if request.only_deletes and alive != writable(slots, needs_room=False):
+                    return NoRoom("the disks of its replicas are full, and take only plain deletions")
                 return Unavailable(needed, got, topology.names(alive))
         return None
 

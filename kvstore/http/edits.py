@@ -106,10 +106,8 @@ async def transact(
             why = f"an older version runs on {', '.join(members)}"
             detail = f"Nothing was done: {why}. Upgrade all nodes first."
             raise bad("idempotency", f"{why}; send it without") if is_optional else Problem("not-yet-supported", detail)
-        case NoRoom() | Unavailable() if is_optional and edits[0][1].action == Set(None) and len(edits) == 1:
-            raise bad(
-                "idempotency", "there may be no room to remember it, while a deletion needs none; send it without"
-            )
+        case NoRoom() if is_optional and request.only_deletes:
+            raise bad("idempotency", "there is no room to remember it, while a deletion needs none; send it without")
         case failure:
             problem = problem_of(failure, "written", unknown=repeats.ASK_AGAIN if once else READ_FIRST)
             problem.told = _receipt(visit, getattr(failure, "replicas", ()))
