@@ -13,7 +13,7 @@ from collections import OrderedDict, defaultdict
 from msgspec.structs import replace
 
 from kvstore.cluster.protocol.watch_messages import Note
-from kvstore.cluster.tasks import Tasks
+from kvstore.cluster.tasks import Tasks, until
 from kvstore.cluster.watching.asking import BLIND_S, READS_AT_ONCE, Asking
 from kvstore.cluster.watching.audience import Audience, few
 from kvstore.cluster.watching.events import Blind, Cursor, Event, kind_of, purged, rank_of
@@ -54,7 +54,7 @@ class Feed:
         self._joining = 0
         self.why_over: str | None = None
 
-    async def include(self, prefix: bytes, timeout_s: float) -> None:
+    async def include(self, prefix: bytes, timeout_s: float, *, resumes: bool) -> None:
         """Returns when all that happens there from now on can be told. Raises Blind."""
         following = self._following
         if not prefix.startswith(following.prefixes):
@@ -63,6 +63,8 @@ class Feed:
         try:
             async with asyncio.timeout(min(timeout_s, BLIND_S)):
                 await following.caught_up()
+                if resumes:
+                    await self._close_open(prefix)
         except TimeoutError:
             raise Blind(self.why_over or TOO_FEW) from None
         finally:
@@ -71,6 +73,11 @@ class Feed:
             raise Blind(self.why_over)
         if prefix not in self.audience.by_prefix:
             self.expire_from(prefix, self._asking.now_ms())
+
+    async def _close_open(self, prefix: bytes) -> None:
+        """What is open here another node may have told already, and what came after it: versions would go backwards."""
+        those = [(notes, note) for notes in self._by_log.values() for note in notes if note.key.startswith(prefix)]
+        await until(lambda: not any(note in notes for notes, note in those), float("inf"))
 
     def expire_from(self, prefix: bytes, from_ms: int) -> None:
         """What expires there from that moment on is to be an event."""

@@ -40,7 +40,7 @@ class Watches:
         if feed is None or feed.why_over is not None:
             feed = self._feed = Feed(self.asking)
             self.asking.parts.tasks.spawn(feed.run(), "feed watchers")
-        await feed.include(prefix, timeout_s)
+        await feed.include(prefix, timeout_s, resumes=bool(after))
         return Watch(self, feed, prefix, after, watcher)
 
 
