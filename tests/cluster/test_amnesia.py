@@ -176,6 +176,7 @@ def test_an_older_copy_of_which_only_one_knows_that_is_down(
     cluster.spawn("n1")
     cluster.spawn("n3")
     wait_until(lambda: "Not heard yet: n2" in why_unready(cluster, "n3"), "n3 to say whose word it waits for")
+    wait_until(lambda: metric(cluster, "n1", "kvstore_epoch") > 0, "n1 to answer")
     with closing(Client(cluster.http_address("n1"))) as client:
         assert client.get("key/0").status == 503
     cluster.spawn("n2")

@@ -13,13 +13,10 @@ TAKES_NO_KEY = problem(400, "bad-parameter", parameter="idempotency")
 
 @pytest.mark.parametrize("deed", [HangsUp(), UNKNOWN], ids=name_of)
 async def test_the_same_is_sent_until_there_is_a_verdict(deed: Deed) -> None:
-    first, older = Node(deed, UNAVAILABLE, WRITTEN), Node(TAKES_NO_KEY)
-    async with nodes(first, older) as urls, kvstore.connect(urls, timeout=30) as client:
+    node = Node(deed, TAKES_NO_KEY, UNAVAILABLE, WRITTEN)
+    async with nodes(node) as urls, kvstore.connect(urls, timeout=30) as client:
         await client.put("k", "v", ttl=60)
-    sent = {
-        (one.headers["Idempotency-Key"], one.query["idempotency"], one.query["ttl"])
-        for one in first.heard + older.heard
-    }
+    sent = {(one.headers["Idempotency-Key"], one.query["idempotency"], one.query["ttl"]) for one in node.heard}
     assert [terms for _, *terms in sent] == [["auto", "60s"]]
 
 
