@@ -138,6 +138,8 @@ class Decide(Struct, frozen=True, array_like=True, tag=7):
 
     def apply(self, base: Record | None, ballot: int) -> Record | None:
         """An attempt that has lost is remembered for as long as it could win where all is forgotten."""
+        if is_intent(base):  # a group's
+            return None
         was, number, began_ms = decision_of(base), self.attempt.number, self.attempt.began_ms
         until_ms = max(was.kept_until_ms, began_ms + ABORT_KEPT_MS)
         if was.verdict is not None or number in was.aborted:
@@ -184,7 +186,7 @@ def intent_of(record: Record | None) -> Intent | None:
 
 def decision_of(record: Record | None) -> Decision:
     """Of a register's record."""
-    return _decode_decision(record.value) if record is not None and record.value else Decision()
+    return _decode_decision(record.value) if record and record.value and not is_intent(record) else Decision()
 
 
 def visible(record: Record | None) -> Record | None:

@@ -38,6 +38,7 @@ from kvstore.cluster.protocol.messages import Outcome, Settled
 from kvstore.cluster.requests import Conflict, Overloaded, Unavailable, Unknown
 from kvstore.cluster.transactions.outcomes import Ended, NameReused, TransactionRequest
 from kvstore.storage.ballot import NONE
+from kvstore.storage.record import is_intent
 
 TOLD_BYTES_MAX = 16 << 20
 """Of the values that one transaction reads: they are kept with its verdict."""
@@ -123,7 +124,7 @@ class Transaction:
         ours = Verdict(self.attempt.number, versions, *((once.fingerprint, answer) if once else (b"", Applied([]))))
         version = next(iter(versions.values())) if len(versions) == 1 else None
         (outcome,) = await self._propose([(self.attempt.register, Decide(self.attempt, ours))])
-        if not isinstance(outcome, Settled):
+        if not isinstance(outcome, Settled) or is_intent(outcome.record):
             return Unknown(needed, 0, (), version)  # who meets an intent finds out
         verdict = decision_of(outcome.record).verdict
         is_ours, is_unlocked = verdict is not None and verdict.number == ours.number, await self.unlock(verdict)
@@ -151,8 +152,9 @@ class Transaction:
 async def resolve(attempt: Attempt, key: bytes, propose: Propose) -> bool:
     """Ends an intent in its coordinator's place, which is safe at any time; whether that is known to be done."""
     (outcome,) = await propose([(attempt.register, Decide(attempt))])
-    if isinstance(outcome, Settled):
-        (outcome,) = await propose([(key, _unlock(attempt, key, decision_of(outcome.record).verdict))])
+    if not isinstance(outcome, Settled) or is_intent(outcome.record):
+        return False
+    (outcome,) = await propose([(key, _unlock(attempt, key, decision_of(outcome.record).verdict))])
     return isinstance(outcome, Settled)
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from hashlib import blake2b
 from itertools import count
@@ -42,6 +42,7 @@ from kvstore.cluster.repair.parts import Parts
 from kvstore.cluster.requests import Conflict, NoRoom, Overloaded, Unavailable, Unknown
 from kvstore.cluster.tasks import settle, until
 from kvstore.cluster.transactions import transaction
+from kvstore.cluster.transactions.groups import Gathering, Group, Member, may_join
 from kvstore.cluster.transactions.outcomes import Ended, NotYetSupported, TransactionOutcome, TransactionRequest
 from kvstore.storage.keyspace import partition_of
 from kvstore.storage.record import is_intent
@@ -65,6 +66,7 @@ class Transactions:
         self._now_s = parts.context.clock.monotonic_s
         self._running: set[int] = set()
         self._to_close: list[tuple[bytes, TransactionStep]] = []
+        self._gathering = Gathering(parts.tasks, self._together)
         self.resolved = 0
         """Intents that this node has ended in their coordinators' place."""
         lines.look_after = self._look_after
@@ -80,7 +82,9 @@ class Transactions:
         request = replace(request, edits=[(key, replace(edit, now_ms=now_ms)) for key, edit in request.edits])
         if request.once is None and len(request.edits) == 1 and request.edits[0][1].writes:
             return await self._edit(*request.edits[0], request.needed, deadline_s)
-        return await self._attempts(request, deadline_s)
+        member = Member(request, self._register_of(request), deadline_s)
+        outcome = await self._gathering.join(member) if may_join(request, self._parts.topology().majority) else None
+        return outcome or await self._alone(member)
 
     async def _why_not(self, request: TransactionRequest, deadline_s: float) -> TransactionOutcome | None:
         if self.older_members():  # or it has not said yet what it speaks
@@ -115,28 +119,45 @@ class Transactions:
         assert isinstance(outcome, Unavailable | Overloaded | Unknown), outcome
         return outcome
 
-    async def _attempts(self, request: TransactionRequest, deadline_s: float) -> TransactionOutcome:
-        context, register, in_order = self._context, self._register_of(request), False
-        locked_by_s = deadline_s - (1 - LOCKING_SHARE) * request.timeout_s
-        propose = partial(self._propose, deadline_s=deadline_s, locked_by_s=locked_by_s, needed=request.needed)
-        while self._now_s() < locked_by_s:
-            if (unavailable := self._why_unavailable(request, register)) is not None:
-                return unavailable
-            attempt = Attempt(register, context.random.getrandbits(63), self._parts.slot, context.ballots.latest_ms())
-            one = transaction.Transaction(request, attempt, propose)
-            self._running.add(attempt.number)
-            try:
-                outcome = await one.run(in_order=in_order)
-            finally:
-                self._running.discard(attempt.number)
-            if one.may_close:
-                self._close(attempt)
+    async def _together(self, members: Sequence[Member]) -> Sequence[TransactionOutcome | None]:
+        if len(members) == 1:
+            return [await self._alone(members[0])]
+        first = min(members, key=lambda member: member.deadline_s)
+        terms = first._replace(register=self._register_of(replace(first.request, once=None)))
+        match await self._attempt(partial(Group, members), terms, in_order=False):
+            case Ended(Applied(results), replicas):
+                return [Ended(Applied([result]), replicas) for result in results]
+            case Unknown() as unknown:
+                return [unknown] * len(members)
+        return [None] * len(members)
+
+    async def _alone(self, member: Member) -> TransactionOutcome:
+        in_order = False
+        while self._now_s() < _locked_by_s(member):
+            outcome = await self._attempt(partial(transaction.Transaction, member.request), member, in_order=in_order)
             if outcome != BUSY:
                 return outcome
             if in_order:
-                await asyncio.sleep(PAUSE_S * context.random.random())
+                await asyncio.sleep(PAUSE_S * self._context.random.random())
             in_order = True
         return BUSY
+
+    async def _attempt(
+        self, make: Callable[[Attempt, transaction.Propose], transaction.Transaction], terms: Member, *, in_order: bool
+    ) -> TransactionOutcome:
+        (request, register, deadline_s), context = terms, self._context
+        if (unavailable := self._why_unavailable(request, register)) is not None:
+            return unavailable
+        attempt = Attempt(register, context.random.getrandbits(63), self._parts.slot, context.ballots.latest_ms())
+        propose = partial(self._propose, deadline_s=deadline_s, locked_by_s=_locked_by_s(terms), needed=request.needed)
+        one = make(attempt, propose)
+        self._running.add(attempt.number)
+        try:
+            return await one.run(in_order=in_order)
+        finally:
+            self._running.discard(attempt.number)
+            if one.may_close:
+                self._close(attempt)
 
     def _register_of(self, request: TransactionRequest) -> bytes:
         """In the partition of its first key where it may be: then both have the same primary, and fail together."""
@@ -244,3 +265,7 @@ class Transactions:
             ends = await propose([(key, SETTLE) for key in verdict.versions])  # which waits for the end of an intent
             if all(isinstance(one, Settled) and not is_intent(one.record) for one in ends):
                 await propose([(register, Close(verdict.number))])
+
+
+def _locked_by_s(member: Member) -> float:
+    return member.deadline_s - (1 - LOCKING_SHARE) * member.request.timeout_s

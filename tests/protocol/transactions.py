@@ -16,10 +16,11 @@ from types import coroutine
 from typing import Any
 
 from kvstore.cluster.protocol.edits import Append, Edit, Get
-from kvstore.cluster.protocol.intents import Attempt, Close, Lock, TransactionStep, intent_of
+from kvstore.cluster.protocol.intents import Attempt, Close, TransactionStep, intent_of
 from kvstore.cluster.protocol.messages import Settled
 from kvstore.cluster.requests import Unknown
 from kvstore.cluster.transactions import transaction
+from kvstore.cluster.transactions.groups import Group, Member
 from kvstore.cluster.transactions.outcomes import Ended, Once, TransactionRequest
 from kvstore.storage.ballot import EPOCH_MS, ballot_of
 from kvstore.storage.record import Record
@@ -61,6 +62,8 @@ class World:
         random = self.random
         for mark in (b"a", b"b", b"c")[: random.randint(1, 3)]:
             self.later(partial(self.transact, mark))
+        if random.random() < 0.3:
+            self.later(partial(self.write_in_a_group, random.choice(KEYS)))
         for mark in (b"P", b"Q")[: random.choice((0, 0, 2))]:
             self.later(partial(self.put, random.choice(KEYS), mark))
         for _ in range(random.randrange(5)):
@@ -104,12 +107,25 @@ class World:
         for _ in range(self.random.randint(1, 2)):
             attempt = Attempt(mark, self.tick(), 0, self.now_ms)
             request = TransactionRequest(edits, 0, 1.0, Once(mark, b""))
-            self.go_on(self.coordinate(call, transaction.Transaction(request, attempt, propose)))
+            self.go_on(self.coordinate([call], transaction.Transaction(request, attempt, propose)))
 
-    async def coordinate(self, call: Call, one: transaction.Transaction) -> None:
+    def write_in_a_group(self, key: bytes) -> None:
+        """Two appends; each may come alone as well."""
+        calls = [Call(self.tick(), mark, [key]) for mark in (b"g", b"h")]
+        self.calls += calls
+        members = []
+        for call in calls:
+            request = TransactionRequest([(key, Edit(Append(call.mark, "", 99)))], 0, 1.0, Once(call.mark, b""))
+            members.append(Member(request, call.mark, 0))
+            if self.random.random() < 0.5:
+                attempt = Attempt(call.mark, self.tick(), 0, self.now_ms)
+                self.go_on(self.coordinate([call], transaction.Transaction(request, attempt, propose)))
+        self.go_on(self.coordinate(calls, Group(members, Attempt(b"group", self.tick(), 0, self.now_ms), propose)))
+
+    async def coordinate(self, calls: list[Call], one: transaction.Transaction) -> None:
         ended = await one.run(in_order=self.random.random() < 0.5)
-        if isinstance(ended, Ended):
-            seen = [(key, result.told.value) for key, result in zip(KEYS, ended.answer.results, strict=False)]
+        for call in calls if isinstance(ended, Ended) else ():
+            seen = [(key, got.told.value) for key, got in zip(KEYS, ended.answer.results, strict=False) if got.told]
             call.seen, call.end = [*call.seen, *seen], min(call.end, self.tick())
         if one.may_close:
             await propose([(one.attempt.register, Close(one.attempt.number))])
@@ -134,8 +150,10 @@ class World:
 
     def apply(self, key: bytes, step: TransactionStep) -> Settled:
         base = self.records.get(key)
-        if base is not None and base.is_expired(self.now_ms) and not isinstance(step, Lock):
-            base = None
+        if base is None or base.is_expired(self.now_ms):
+            base = Record(1, 1, False, None)
+        if key not in KEYS and (intent := intent_of(base)) is not None and self.random.random() < 0.5:
+            self.go_on(transaction.resolve(intent.attempt, key, propose))
         self.records[key] = step.apply(base, ballot_of(self.now_ms, self.tick(), 0)) or base
         return Settled(self.records[key], ())
 
