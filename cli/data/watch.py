@@ -35,6 +35,7 @@ def watch_command(
     \b
       kvstore watch app/
       kvstore watch app/ -- systemctl reload app
+      kvstore watch '' -- ./log.sh     # all keys: before a command the prefix must stand
 
     COMMAND runs for one event after the other, with the value on its standard input, and KVSTORE_EVENT_KEY, _KIND,
     _VERSION and _ID in its environment. If it fails, that is said, and the watch goes on.

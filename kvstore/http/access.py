@@ -116,7 +116,13 @@ class Access:
         if scope is For.KEY:
             self.demand(caller, right, choice.key)
         elif not spans or (scope is For.WHOLE_PREFIX and spans != [Span(choice.prefix.encode())]):
-            raise self.lacking(caller, Grant(right, choice.prefix))
+            refusal = self.lacking(caller, Grant(right, choice.prefix))
+            if spans:
+                refusal.detail = (
+                    f"The token {caller.name} has the right `{right}` for only some of the keys that begin so, and "
+                    f"nothing was done. Give a longer prefix, such as {spans[-1].start.decode()!r}."
+                )
+            raise refusal
 
     def demand(self, caller: Caller, right: Right, name: bytes, fence: Fence | None = None) -> None:
         """Raises Problem unless he may do that with the key or name. A fence shuts others out, as its lock does."""

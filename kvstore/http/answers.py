@@ -54,6 +54,7 @@ NOSNIFF = "X-Content-Type-Options: nosniff\r\n"
 JSON = f"Content-Type: application/json\r\n{NOSNIFF}"
 PAGE = f"{JSON}Cache-Control: no-store\r\n"
 """Of JSON that is right only now."""
+REPLAYED = "Idempotent-Replayed: true\r\n"
 CONTINUE = b"HTTP/1.1 100 Continue\r\n\r\n"
 
 

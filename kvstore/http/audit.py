@@ -9,14 +9,15 @@ from aiohttp import hdrs
 
 from kvstore.access.tokens import without_secrets
 from kvstore.http.access import For
+from kvstore.http.answers import REPLAYED, Answer
 from kvstore.told import rfc3339
 
 if TYPE_CHECKING:
     from kvstore.http.dispatch import Routes, Visit
 
 
-def lines_of(visit: Visit, routes: Routes, status: int | None) -> list[dict[str, object]]:
-    """One, or one for each of its deeds; none for a look at health or metrics. status: None where its client left."""
+def lines_of(visit: Visit, routes: Routes, answer: Answer | None) -> list[dict[str, object]]:
+    """One, or one for each of its deeds; none for a look at health or metrics. answer: None where its client left."""
     path = visit.head.raw_path.partition("?")[0]
     by_method, name = routes.find(path)
     route = by_method.get(visit.head.method)
@@ -32,10 +33,14 @@ def lines_of(visit: Visit, routes: Routes, status: int | None) -> list[dict[str,
         "method": visit.head.method,
         "path": _text(path.removesuffix(name)) if by_method else None,
         "right": route and route.needs.right,
-        "status": status,
+        "status": answer and answer.status,
     }
     if visit.client.certificate:
         line["certificate"] = visit.client.certificate
+    if answer is not None and REPLAYED in answer.headers:
+        line["replayed"] = True
+    if (access := visit.service.access) is not None and access.keyring.find(_text(name)) is not None:
+        name = "..."  # the root token, which has no mark to be known by
     if name:
         line["key" if line["right"] in ("read", "write") else "name"] = _text(name)
     for field, _, text in (part.partition("=") for part in visit.query.split("&")):

@@ -172,6 +172,13 @@ def refuse_fence(headers: Headers) -> None:
         )
 
 
+def refuse_conditions(headers: Headers) -> None:
+    """For a write of several keys, which would go through whatever they say. Raises BadRequest."""
+    for name in (hdrs.IF_MATCH, hdrs.IF_NONE_MATCH, hdrs.IF_UNMODIFIED_SINCE):
+        if name in headers:
+            raise bad(name, "it is for one key, and nothing was written; a transaction has `compare`")
+
+
 def _versions(headers: Headers, name: str) -> Tags | None:
     if name not in headers:
         return None

@@ -48,7 +48,7 @@ from kvstore.http.overload import Overload, TooMuch
 from kvstore.http.parameters import Choice, Parameters, timeout_named
 from kvstore.logs import escape_key
 from kvstore.metrics import VERSION, Metrics
-from kvstore.paths import BATCH, LISTING
+from kvstore.paths import BATCH, LISTING, TOKENS
 
 REQUEST_ID = istr("X-Request-Id")
 _SANE_ID = re.compile(r"[A-Za-z0-9._:/+=@-]{1,64}", re.ASCII)
@@ -342,7 +342,7 @@ class Dispatcher:
         if self.draining and not self.in_flight:
             self._idle.set()
         if self._audit is not None:
-            self._audit.write(lines_of(visit, self._routes, None if answer is None else answer.status))
+            self._audit.write(lines_of(visit, self._routes, answer))
         if answer is None:
             return
         head = visit.head
@@ -559,4 +559,5 @@ def _wrong_method(method: str, known: Collection[str]) -> Problem:
 
 def _shown(request: Head) -> str:
     path = without_secrets(request.raw_path.partition("?")[0])
+    path = TOKENS if path.startswith(TOKENS) else path  # what is revoked may be named by its secret
     return escape_key(path.encode("utf-8", "surrogateescape")[:SHOWN_PATH_CHARACTERS_MAX])

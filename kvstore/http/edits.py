@@ -18,7 +18,7 @@ from kvstore.cluster.protocol.edits import Add, Append, Edit, Edited, Failed, Ge
 from kvstore.cluster.requests import Condition, Conflict, Found, NoRoom, ReadRequest, Unavailable
 from kvstore.cluster.transactions.outcomes import Ended, NameReused, NotYetSupported, Once, TransactionRequest
 from kvstore.http import repeats, sessions
-from kvstore.http.answers import READ_FIRST, Answer, Problem, json_answer, problem_of, receipt
+from kvstore.http.answers import READ_FIRST, REPLAYED, Answer, Problem, json_answer, problem_of, receipt
 from kvstore.http.backend import outcome_of
 from kvstore.http.bodies import refuse_encoding, stored_type
 from kvstore.http.conditions import NEVER, Preconditions, fence_of, narrowed, turn_of, write_condition
@@ -122,7 +122,7 @@ async def transact(
 
 def _refusal(visit: Visit, edit: Edit, why: Conflict | Unsuitable, ended: Ended, place: Members) -> Problem:
     problem = Problem.of(refusal_of_edit(edit, why))
-    problem.told, problem.headers = _receipt(visit, ended.replicas), repeats.REPLAYED * ended.is_replay
+    problem.told, problem.headers = _receipt(visit, ended.replicas), REPLAYED * ended.is_replay
     if isinstance(why, Conflict) and why.turn:
         place, visit.has_waited = place | {"turn": why.turn}, True
     problem.fields = {**problem.fields, **place}
@@ -131,7 +131,7 @@ def _refusal(visit: Visit, edit: Edit, why: Conflict | Unsuitable, ended: Ended,
 
 def header_lines(visit: Visit, ended: Ended) -> str:
     """Of the answer to what was applied."""
-    return f"KV-Receipt: {_receipt(visit, ended.replicas)}\r\n{repeats.REPLAYED * ended.is_replay}"
+    return f"KV-Receipt: {_receipt(visit, ended.replicas)}\r\n{REPLAYED * ended.is_replay}"
 
 
 def _receipt(visit: Visit, replicas: Sequence[str]) -> str:

@@ -13,6 +13,7 @@ from kvstore.checks import bad
 from kvstore.errors import Outcome
 from kvstore.http.answers import Answer, Problem, json_answer, receipt_of_batch
 from kvstore.http.batch import BatchRun, WrittenOperation
+from kvstore.http.conditions import refuse_conditions
 from kvstore.http.dispatch import Visit
 from kvstore.http.kv import readable_page
 from kvstore.limits import LIST_LIMIT_MAX
@@ -30,6 +31,7 @@ async def delete(visit: Visit) -> Answer:
     """DELETE."""
     if not visit.choice.prefix and not visit.choice.all:
         raise bad("prefix", "it is empty, and nothing was deleted; add all=true if every key is meant")
+    refuse_conditions(visit.head.headers)
     await visit.read(0)
     walk, deleted = _Walk(visit), 0
     try:
@@ -38,6 +40,7 @@ async def delete(visit: Visit) -> Answer:
             results = await run.results([WrittenOperation("delete", key) for key in keys])
             failures = [result for result in results if result["status"] != 200]
             deleted += len(results) - len(failures)
+            visit.deeds = [{"deleted": deleted}]
             if failures:
                 worst = max(failures, key=lambda result: result["outcome"] == "unknown")
                 outcome: Outcome = "unknown" if worst["outcome"] == "unknown" else "not-applied"

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import re
+import secrets
 import zlib
 from collections.abc import Awaitable, Callable
 from hashlib import blake2b
@@ -25,14 +26,14 @@ from kvstore.cluster.protocol.room import REGISTER
 from kvstore.cluster.transactions.outcomes import Once
 from kvstore.errors import KvstoreError
 from kvstore.http.access import secret_in
-from kvstore.http.answers import Answer, Problem, problem_of
+from kvstore.http.answers import REPLAYED, Answer, Problem, problem_of
 from kvstore.http.backend import outcome_of
 from kvstore.http.conditions import IDEMPOTENCY_KEY, IF_ABSENT
 from kvstore.http.dispatch import Visit
 
-REPLAYED = "Idempotent-Replayed: true\r\n"
 ASK_AGAIN = "It may be applied, now or later: send the same again, with the same Idempotency-Key, to find out."
-LOOK_S = 0.05
+LOOK_S, INSIST_S = 0.05, 0.25
+"""Between two looks at a note, and between two tries to end one."""
 _KEY = re.compile("[ -~]{1,255}")
 _WORTH_ANOTHER_TRY = (401, 503, 507)
 
@@ -62,6 +63,8 @@ class _Note(Struct, array_like=True):
     """What is kept of a request; without a status while it runs."""
 
     fingerprint: bytes
+    run: bytes
+    """Drawn by chance by who runs it."""
     status: int = 0
     headers: str = ""
     packed_body: bytes = b""
@@ -92,15 +95,14 @@ class _Memory:
     def __init__(self, visit: Visit, once: Once) -> None:
         self._visit, self._fingerprint, self._backend = visit, once.fingerprint, visit.service.backend
         self._key = REGISTER + b"answer/" + blake2b(once.name, digest_size=16).hexdigest().encode()
+        self._running = _Note(once.fingerprint, secrets.token_bytes(8))
         self._terms = Level.STRONG, visit.service.view.topology.majority, visit.choice.timeout_s
 
     async def claim(self) -> Answer | None:
         """The first answer; None where this request is the first. Raises Problem."""
-        visit, running = self._visit, _Note(self._fingerprint)
+        visit, running = self._visit, self._running
         while isinstance(claimed := await self._write(running, IF_ABSENT), requests.Conflict):
-            found = await outcome_of(self._backend.begin_read, requests.ReadRequest(self._key, *self._terms))
-            is_there = isinstance(found, requests.Found) and found.record is not None and found.record.value
-            note = msgpack.decode(found.record.value, type=_Note) if is_there else running
+            note = (await self._read())[0] or running
             if note.fingerprint != self._fingerprint:
                 raise reused()
             if note.status:
@@ -113,9 +115,11 @@ class _Memory:
                 raise Problem("outcome-unknown", detail, outcome="unknown")
             await asyncio.sleep(LOOK_S)
         if isinstance(claimed, requests.Unknown):  # of the note: the request itself was not begun
+            self._end(None, None)
             claimed = requests.Unavailable(claimed.needed, claimed.got, claimed.replicas)
         if not isinstance(claimed, requests.Written):
             raise problem_of(claimed, "changed")
+        self._claimed = requests.Condition(requests.ConditionKind.IF_VERSION, claimed.version)
         return None
 
     async def keep(self, serve: Serve) -> Answer:
@@ -125,13 +129,38 @@ class _Memory:
         except KvstoreError as refusal:
             answer = self._visit.failed(refusal)
         except ConnectionError:  # its client has gone, and what was granted is given back
-            await self._write(None)
+            self._end(None, self._claimed)
             raise
-        note = _Note(self._fingerprint, answer.status, answer.headers, zlib.compress(answer.body, 1))
-        await self._write(None if answer.status in _WORTH_ANOTHER_TRY else note)
+        note = _Note(self._fingerprint, self._running.run, answer.status, answer.headers, zlib.compress(answer.body, 1))
+        ending = self._end(None if answer.status in _WORTH_ANOTHER_TRY else note, self._claimed)
+        await asyncio.wait([ending], timeout=self._visit.choice.timeout_s)
         return answer
 
-    async def _write(self, note: _Note | None, condition: requests.Condition = requests.ALWAYS) -> Any:
+    def _end(self, note: _Note | None, condition: requests.Condition | None) -> asyncio.Task[None]:
+        """Puts that in the place of our running note, however long it takes: until then repetitions learn nothing."""
+
+        async def insist(condition: requests.Condition | None) -> None:
+            now_s = asyncio.get_running_loop().time
+            until_s = now_s() + VERDICT_KEPT_MS / 1000
+            while condition is None or not isinstance(await self._write(note, condition), requests.Written):
+                await asyncio.sleep(INSIST_S)
+                found, condition = await self._read()
+                if found not in (None, self._running) or now_s() > until_s:
+                    return
+
+        return self._visit.service.tasks.spawn(insist(condition), "note an answer")
+
+    async def _read(self) -> tuple[_Note | None, requests.Condition | None]:
+        """The note, and the condition that it is still so; no condition where it can't be read."""
+        found = await outcome_of(self._backend.begin_read, requests.ReadRequest(self._key, *self._terms))
+        if not isinstance(found, requests.Found):
+            return None, None
+        if found.record is None or found.record.value is None:
+            return None, IF_ABSENT
+        still = requests.Condition(requests.ConditionKind.IF_VERSION, found.record.origin)
+        return msgpack.decode(found.record.value, type=_Note), still
+
+    async def _write(self, note: _Note | None, condition: requests.Condition) -> Any:
         value, kind = (None, "") if note is None else (msgpack.encode(note), DECISION_TYPE)
         write = requests.WriteRequest(self._key, value, kind, *self._terms, condition, VERDICT_KEPT_MS)
         return await outcome_of(self._backend.begin_write, write)

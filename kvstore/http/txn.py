@@ -17,7 +17,7 @@ from kvstore.http import repeats
 from kvstore.http.answers import Answer, Problem, json_answer
 from kvstore.http.batch import WrittenOperation, condition_in, fence_in, refuse_fields, value_in
 from kvstore.http.bodies import decode_strictly
-from kvstore.http.conditions import IF_ABSENT, IF_EXISTS, parse_if_match
+from kvstore.http.conditions import IF_ABSENT, IF_EXISTS, parse_if_match, refuse_conditions
 from kvstore.http.dispatch import Visit
 from kvstore.http.edits import Members, header_lines, members_of, transact
 from kvstore.http.parameters import parse_ttl
@@ -99,6 +99,7 @@ class _Body(Struct, forbid_unknown_fields=True):
 async def post_txn(visit: Visit) -> Answer:
     """POST."""
     checks.require_strong("transaction", visit.choice.level, "written")
+    refuse_conditions(visit.head.headers)
     said = decode_strictly(await visit.read(BATCH_BYTES_MAX), _Body)
     written: list[_Comparison | _Operation] = [*said.compare, *said.operations]
     checks.operations(len(written))

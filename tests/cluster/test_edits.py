@@ -13,7 +13,7 @@ import pytest
 
 from kvstore import sessions
 from tests.cluster.client import CREATE, Answer, Client, if_match
-from tests.cluster.harness import ClusterHarness
+from tests.cluster.harness import ClusterHarness, wait_until
 
 Ask = Callable[..., Answer]
 
@@ -56,15 +56,17 @@ def test_a_time_to_live_is_kept_or_given_anew(ask: Ask) -> None:
 
 
 def test_edits_of_many_at_once_are_each_applied_once(ask: Ask) -> None:
-    def edit(number: int) -> tuple[int, Any]:
-        once = [{"Idempotency-Key": f"{kind}{number}"} if number % 2 else {} for kind in "abc"]
+    def edit(number: int) -> tuple[Any, Any]:
+        once = [{"Idempotency-Key": f"{kind}{number}"} if number % 4 else {} for kind in "abc"]
         ask("POST append/log", b"%d " % number, once[0])
         old = ask("POST getset/last", b"%d" % number, once[1]).json()["old"]
-        return ask("POST incr/hot", None, once[2]).json()["value"], old and old["value"]
+        counted = ask("POST incr/hot", None, once[2])
+        assert not once[2] or ask("POST incr/hot", None, once[2]).body == counted.body
+        return (counted.version, counted.json()["value"]), old and old["value"]
 
     with ThreadPoolExecutor(12) as pool:
         counts, olds = zip(*pool.map(edit, range(60)), strict=True)
-    assert sorted(counts) == list(range(1, 61))
+    assert [count for _, count in sorted(dict(counts).items())] == list(range(1, 61))
     assert {*olds, ask("GET kv/last").body.decode()} == {None, *map(str, range(60))}
     assert sorted(map(int, ask("GET kv/log").body.split())) == list(range(60))
 
@@ -79,6 +81,7 @@ def test_a_prefix_is_counted_and_deleted_whole_or_in_steps(ask: Ask) -> None:
     assert ask("GET count?prefix=p/").json() == {"count": 3}
     assert ask("DELETE kv?prefix=p/&limit=1").json() == {"deleted": 1, "next": "p/1"}
     assert [ask(line).status for line in ("DELETE kv", "DELETE kv?prefix=")] == [400, 400]
+    assert ask("DELETE kv?prefix=p/", None, CREATE).status == 400
     assert (ask("DELETE kv?prefix=p/").json(), ask("GET count?prefix=p").json()) == ({"deleted": 2}, {"count": 1})
 
 
@@ -148,3 +151,19 @@ def test_a_session_that_is_full_goes_on_at_the_strong_level(ask: Ask) -> None:
     levels = [ask(f"GET kv/{key}?consistency=weak", None, {"KV-Session": str(full)}) for key in ("s", "other")]
     assert [(one.status, one.receipt["consistency"]) for one in levels] == [(200, "weak"), (404, "strong")]
     assert ask("GET kv/s", None, {"KV-Session": "v1.cut"}).status == 400
+
+
+def test_a_batch_that_met_a_pause_is_carried_out_when_it_comes_again(cluster3: ClusterHarness) -> None:
+    body, others = b'{"operations": [{"op": "put", "key": "paused", "value": ""}]}', cluster3.others("n1")
+
+    def send(number: int, timeout: str = "300ms") -> int:
+        headers = {"Content-Type": "application/json", "Idempotency-Key": f"paused {number}"}
+        with closing(Client(cluster3.http_address("n1"))) as client:
+            return client.call("POST", f"/v1/batch?timeout={timeout}", body, headers).status
+
+    with ThreadPoolExecutor(6) as pool:
+        list(map(cluster3.stop, others))
+        first = set(pool.map(send, range(6)))
+        list(map(cluster3.cont, others))
+        assert first == {503}
+        wait_until(lambda: set(pool.map(send, range(6), ["5s"] * 6)) == {200}, "all to be carried out")

@@ -312,7 +312,8 @@ class _Tries:
             if not ready:
                 await self._pause(min(self._not_before_s.values()) - now_s)
                 continue
-            if self._patience_s() < LEFT_S_MIN:
+            would_make_doubt = self._key is not None and self._error is not None and not self._was_lost
+            if self._patience_s() < (min(KEYED_TRY_S_MIN, self._timeout_s / 10) if would_make_doubt else LEFT_S_MIN):
                 raise self._given_up()
             may_overlap = (request.is_read or request.wait_s > 0) and len(ready) > 1
             answer = await (self._ask_side_by_side(ready) if may_overlap else self._ask(ready[0]))

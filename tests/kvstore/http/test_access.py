@@ -127,6 +127,7 @@ async def test_each_operation_of_a_batch_is_judged_and_noted(closed: Node, tmp_p
     answer = await closed.ask("POST", "/v1/batch", json={"operations": operations}, headers=bearer(token))
     await closed.ask("PUT", "/v1/kv/app/q/%C3%A9%0A", data="hidden", headers=bearer(token))
     await closed.ask("DELETE", f"/v1/tokens/{token}")
+    await closed.ask("DELETE", f"/v1/tokens/{ROOT}")
 
     assert [result["status"] for result in answer.json["results"]] == [403, 403, 404, 403, 200]
     text = (tmp_path / "audit").read_text()
@@ -136,6 +137,7 @@ async def test_each_operation_of_a_batch_is_judged_and_noted(closed: Node, tmp_p
         *(("shop", "GET", key, status) for key, status in (("apple", 403), ("apricot", 403), ("app/x", 404))),
         *(("shop", "PUT", key, status) for key, status in (("app/x", 403), ("app/q/1", 200), ("app/q/é\n", 200))),
         (None, "DELETE", "kvs_...", 401),
+        (None, "DELETE", "...", 401),
     ]
     assert not any(secret in text for secret in (token, ROOT, "hidden"))
 
