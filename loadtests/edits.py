@@ -1,0 +1,65 @@
+"""`python -m loadtests.edits`: what edits, transactions and idempotency keys cost, through the Python client."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import time
+from collections.abc import Awaitable, Callable
+
+import click
+
+import kvstore
+from loadtests.cluster import fresh_cluster
+
+Call = Callable[[kvstore.AsyncClient], Awaitable[object]]
+CALLERS = (1, 64)
+
+
+def _transfer(accounts: int) -> Call:
+    def call(client: kvstore.AsyncClient) -> Awaitable[object]:
+        payer, payee = random.sample(range(accounts), 2)
+        return client.txn([kvstore.Incr(f"account/{payer}", -1), kvstore.Incr(f"account/{payee}", 1)])
+
+    return call
+
+
+CASES: dict[str, Call] = {
+    "put, 1,000 keys": lambda client: client.put(f"key/{random.randrange(1_000)}", "value"),
+    "incr of one key": lambda client: client.incr("counter"),
+    "transfer among 1,000 accounts": _transfer(1_000),
+    "transfer among 10 accounts": _transfer(10),
+}
+
+
+async def _rate(client: kvstore.AsyncClient, call: Call, callers: int, seconds: float) -> float:
+    began_s, count = time.monotonic(), 0
+
+    async def keep_calling() -> None:
+        nonlocal count
+        while time.monotonic() < began_s + seconds:
+            await call(client)
+            count += 1
+
+    await asyncio.gather(*(keep_calling() for _ in range(callers)))
+    return count / (time.monotonic() - began_s)
+
+
+async def _measure(urls: list[str], seconds: float) -> None:
+    click.echo(f"{'calls a second, by 1 and 64 callers':36}{'without keys':>16}{'with keys':>16}")
+    async with kvstore.connect_async(urls, idempotent=False) as plain, kvstore.connect_async(urls) as keyed:
+        for name, call in CASES.items():
+            rates = [await _rate(client, call, callers, seconds) for client in (plain, keyed) for callers in CALLERS]
+            click.echo(f"{name:36}" + "".join(f"{rate:8,.0f}" for rate in rates))
+
+
+@click.command(context_settings={"show_default": True})
+@click.option("--seconds", type=click.FloatRange(0.1), default=3.0, help="For each figure.")
+def main(seconds: float) -> None:
+    """Measure on a fresh cluster of three nodes. A call that fails ends the run."""
+    with fresh_cluster() as cluster:
+        cluster.run(_measure(list(cluster.urls.values()), seconds))
+
+
+if __name__ == "__main__":
+    main()
