@@ -55,7 +55,9 @@ class Keyring:
         self._by_digest: dict[bytes, Caller] = {}
         self.met: dict[str, Caller] = {}
         """For who wants to spare himself the digest: it is emptied whenever a token changes."""
-        self._until_s, self._until_ms = float("-inf"), 0
+        self.until_s, self.until_ms = float("-inf"), 0
+        self.readings = 0
+        """Grows whenever a token may have changed."""
         self._waiting: list[asyncio.Future[bool]] = []
         self._is_wanted = asyncio.Event()
         self._read_root()
@@ -67,7 +69,7 @@ class Keyring:
 
     def is_fresh(self, now_ms: int) -> bool:
         """Whether the last reading counts, by both clocks: one can be set back, the other stops with its machine."""
-        return now_ms < self._until_ms and self._loop.time() < self._until_s
+        return now_ms < self.until_ms and self._loop.time() < self.until_s
 
     def next_reading(self) -> asyncio.Future[bool]:
         """Has one begun soon; the result says whether it succeeded."""
@@ -99,7 +101,8 @@ class Keyring:
             rows, self._table = tokens.decode(table), table
             self._by_digest = {row.digest: Caller(row.name, Rights(row.grants), row.expires_ms) for row in rows}
             self.met.clear()
-        self._until_s, self._until_ms = began_s + TRUSTED_S, began_ms + int(TRUSTED_S * 1000)
+        self.readings += 1
+        self.until_s, self.until_ms = began_s + TRUSTED_S, began_ms + int(TRUSTED_S * 1000)
         return True
 
     def _read_root(self) -> None:
@@ -111,4 +114,5 @@ class Keyring:
             log.warning("the root token's file can't be used; the last one stays valid", reason=fault)
         if root != self._root:
             self.met.clear()
+            self.readings += 1
         self._root, self._root_fault = root, fault

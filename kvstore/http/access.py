@@ -32,6 +32,9 @@ CHALLENGE = 'WWW-Authenticate: Bearer realm="kvstore"\r\nWWW-Authenticate: Basic
 HOW = "Send `Authorization: Bearer TOKEN`, or Basic with the token as the password; `kvstore token create` makes one."
 UNCONFIRMED = "this node can't reach a majority of those that keep the tokens, and does not guess which are valid"
 T = TypeVar("T")
+_Known = tuple[Caller, tuple[str, ...], int, float, int]
+"""What was found of some headers, for reads or for writes on the quick lane: who asks, how paths may begin, by which
+reading of the tokens, and until when on both clocks. To find it anew for each costs a get 5 %."""
 
 
 class For(Enum):
@@ -91,6 +94,14 @@ class Access:
 
     def check(self, visit: Visit, route: Route, rest_of_path: str) -> None:
         """Finds out who asks, and whether he may. Raises KvstoreError or ReadTokensFirst."""
+        known: _Known | None = visit.parsed.get(route.kind)
+        is_valid = False
+        if known is not None:
+            caller, starts, reading, until_s, until_ms = known
+            is_valid = reading == self.keyring.readings and visit.started_s < until_s and self._wall_ms() < until_ms
+            if is_valid and rest_of_path.startswith(starts):
+                visit.caller = caller
+                return
         right, scope, also = route.needs
         if scope in self._open:
             return
@@ -99,6 +110,19 @@ class Access:
             self._check(visit, route, right, rest_of_path)
         if also is not None:
             self._check(visit, route, also, rest_of_path)
+        elif right is not None and visit.parsed and not is_valid:  # the quick lane has had these headers before
+            visit.parsed[route.kind] = self._known(visit.caller, right)
+
+    def _known(self, caller: Caller, right: Right) -> _Known:
+        starts = (span.start.decode() for span in caller.rights.within(right, b"") if not span.is_single)
+        keyring, unescaped = self.keyring, tuple(start for start in starts if "%" not in start)
+        return (
+            caller,
+            unescaped,
+            keyring.readings,
+            keyring.until_s,
+            min(keyring.until_ms, caller.expires_ms or keyring.until_ms),
+        )
 
     def _check(self, visit: Visit, route: Route, right: Right, rest_of_path: str) -> None:
         caller, scope = visit.caller, route.needs.scope

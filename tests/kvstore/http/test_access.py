@@ -15,7 +15,7 @@ from kvstore.access import attempts
 from kvstore.access.tokens import new_secret
 from tests.kvstore.http.conftest import Node, Start
 from tests.kvstore.http.test_entry import answers, served
-from tests.kvstore.http.test_straight import answer_of, in_flight, sample, store, until
+from tests.kvstore.http.test_straight import answer_of, ask, in_flight, sample, store, until
 
 ROOT = "the-root-token-of-these-tests"
 RIGHTS = ("read", "write", "lock", "admin")
@@ -83,6 +83,20 @@ async def test_every_route_asks_for_its_right(closed: Node, monkeypatch: pytest.
                 assert status != 403 or not body or json.loads(body)["needs"][:4] in grant
                 assert not token or token.encode() not in head + body
             assert token not in refused or not closed.backend.seen
+
+
+async def test_what_the_quick_lane_remembers_opens_nothing_else(closed: Node) -> None:
+    token = await make(closed, "read:app", "read:%7a/", name="lane")
+    stream = await asyncio.open_connection("127.0.0.1", closed.port)
+
+    async def status(method: str, key: str) -> int:
+        head = f"{method} /v1/kv/{key} HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {token}\r\n\r\n"
+        return (await ask(stream, head.encode()))[0]
+
+    assert [await status("GET", "app/x") for _ in range(5)] == [404] * 5
+    assert [await status(*one) for one in (("GET", "apple"), ("GET", "%7a/x"), ("PUT", "app/x"))] == [403] * 3
+    await closed.ask("DELETE", "/v1/tokens/lane", headers=bearer(ROOT))
+    assert await status("GET", "app/x") == 401
 
 
 async def test_health_is_open_and_metrics_are_closed_unless_it_is_set(start: Start, root_file: Path) -> None:
