@@ -83,7 +83,8 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
         self._tls, self._above = tls, above
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         self._session: ssl.SSLObject | None = None
-        self._has_heard = self._is_open = self._is_plain = False
+        self._has_heard = self._is_open = self._is_plain = self._has_said_end = False
+        self._pieces: list[bytes] = []
         self._failure: Failure | None = None
 
     def _begin(self, data: bytes) -> None:
@@ -104,24 +105,15 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
             self._begin(data)
         if self._is_plain:
             self._above.data_received(data)
-        elif self._session is not None and self._failure is None:
-            pieces: list[bytes] = []
-            try:
-                goes_on = self._decrypt(self._session, data, pieces)
-            except ssl.SSLError as error:
-                self.refuse(failure_of(error))
-                return
-            if self._outgoing.pending:
-                self._flush()
-            if pieces:
-                self._above.data_received(b"".join(pieces))
-            if not goes_on:
-                self.close()
+        else:
+            self._decrypt(data)
+            self._hand_on()
 
-    def _decrypt(self, session: ssl.SSLObject, data: bytes, pieces: list[bytes]) -> bool:
-        """False where the connection ends with these pieces."""
-        incoming = self._incoming
+    def _decrypt(self, data: bytes) -> None:
+        session, incoming = self._session, self._incoming
         for begin in range(0, len(data), RECORD_BYTES):
+            if session is None or self._failure is not None or self._has_said_end:
+                return
             incoming.write(data[begin : begin + RECORD_BYTES])
             try:
                 if not self._is_open:
@@ -129,13 +121,24 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
                     self._opened(session)
                 while incoming.pending and self._is_open:
                     if not (piece := session.read(RECORD_BYTES)):
-                        return False
-                    pieces.append(piece)
+                        self._has_said_end = True
+                        return
+                    self._pieces.append(piece)
             except ssl.SSLWantReadError:
                 continue
-            if not self._is_open:
-                return False
-        return True
+            except ssl.SSLError as error:
+                self.refuse(failure_of(error))
+                return
+        if self._outgoing.pending:
+            self._flush()
+
+    def _hand_on(self) -> None:
+        data = b"".join(self._pieces)
+        self._pieces.clear()
+        if data and self._is_open and not self._socket.is_closing():
+            self._above.data_received(data)
+        if self._has_said_end:
+            self.close()
 
     def _opened(self, session: ssl.SSLObject) -> None:
         self._is_open = True

@@ -17,7 +17,7 @@ from aiohttp.http_parser import HttpRequestParser, HttpRequestParserPy
 from kvstore.access.audit import AuditLog
 from kvstore.access.keyring import Keyring
 from kvstore.cluster.link.handshake import ask_elsewhere
-from kvstore.cluster.link.tls import Accepted
+from kvstore.cluster.link.tls_gathering import Gathering
 from kvstore.cluster.locks.locks import ClusterLocks
 from kvstore.cluster.protocol.room import TOKENS_KEY
 from kvstore.cluster.tasks import Tasks
@@ -133,6 +133,7 @@ class HttpServer:
         self._listener = HttpListener(self._dispatcher, connections, sockets_max())
         self._entrance: Entrance | None = None
         self._tls: PortTls | None = None
+        self._accept: Callable[[], asyncio.Protocol] = self._listener
 
     @property
     def address(self) -> Address:
@@ -146,15 +147,14 @@ class HttpServer:
         if HttpRequestParser is HttpRequestParserPy:
             raise RuntimeError("aiohttp's C parser is missing: the one in Python reads malformed requests differently")
         self._tls = tls
+        if tls is not None:
+            self._accept = Gathering(tls, self._listener, lambda _: HTTPS_ONLY)
         self._entrance = await Entrance.open(self._accept, self._config.http.host, self._config.http.port)
         self.service.overload.lag.start()
         if self.service.access is not None:
             self._tasks.spawn(self.service.access.keyring.run(), "read the tokens")
         self._register()
         log.info("http listens", address=str(self.address), tls=tls is not None)
-
-    def _accept(self) -> asyncio.Protocol:
-        return self._listener() if self._tls is None else Accepted(self._tls, self._listener(), lambda _: HTTPS_ONLY)
 
     async def give_notice(self, timeout_s: float) -> None:
         """Serves on until clients have gone elsewhere; each answer closes its connection. timeout_s: as for stop()."""
