@@ -37,6 +37,7 @@ class Heartbeats:
         self._bars_heard: dict[int, int] = {}
         self.is_leaving = False
         """Whether the others are told that this node stops."""
+        self.on_round_trip: Callable[[int, float], None] = lambda slot, seconds: None
 
     async def run(self, before_each: Callable[[], None]) -> None:
         """Beats, for ever."""
@@ -74,6 +75,7 @@ class Heartbeats:
 
     def _answered(self, sent_s: float, boot: int, slot: int, answer: Answer) -> None:
         if isinstance(answer, Alive):
+            self.on_round_trip(slot, self._clock.monotonic_s() - sent_s)
             self._wall_watch.heard(slot, answer.wall_ms, sent_s)
             # A beat that came meanwhile, on the other connection, may be newer: "fit again", or "stopping".
             if self._beaten_by_s.get(slot, -inf) <= sent_s:

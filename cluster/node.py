@@ -7,7 +7,7 @@ ask for comes in through read, write and page; what peers ask for comes in throu
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from functools import partial
 from math import inf
 from random import Random
@@ -74,6 +74,7 @@ from kvstore.cluster.protocol.repair_messages import (
     RepairPartition,
 )
 from kvstore.cluster.protocol.room import TOKENS_KEY
+from kvstore.cluster.protocol.stats_messages import AskStats, Figures, Stats
 from kvstore.cluster.protocol.watch_messages import AskExpiring, Follow
 from kvstore.cluster.repair.amnesia.recollection import Recollection
 from kvstore.cluster.repair.anti_entropy.loop import INTERVAL_S, AntiEntropy
@@ -138,6 +139,7 @@ class ClusterNode:
         enter(topology): the transport sends what it has queued, and from then on topology() gives this one.
         """
         self._enter = enter
+        self._figures: Callable[[], Awaitable[Figures]] | None = None
         self.slot, self._topology, self._engine, self._commits = slot, topology, engine, commits
         self._transport, self._clock, self._tasks = transport, clock, tasks
         ceiling_ms = int(engine.facts.get(CLOCK_CEILING, b"0"))
@@ -241,6 +243,12 @@ class ClusterNode:
         self.admin = Admin(parts, self.register, self.mover, self.learn)
         self.watches = Watches(Asking(parts, self.coordinator.read), self.recollection.boot, purge_after_s)
         self.replica.states.on_accepted = self.watches.log.add
+
+    def measure_by(
+        self, on_round_trip: Callable[[int, float], None], figures: Callable[[], Awaitable[Figures]]
+    ) -> None:
+        """Who is told the slot and the seconds of each heartbeat's round trip, and who answers AskStats."""
+        self._heartbeats.on_round_trip, self._figures = on_round_trip, figures
 
     async def load(self) -> None:
         """Brings into memory what is on disk; to be awaited before anything is asked of this node. Commits must run."""
@@ -376,7 +384,7 @@ class ClusterNode:
 
     def _handle_rare(
         self,
-        request: UnderEpoch | OnTopology | AskRunning | Follow | AskExpiring | MovingRequest,
+        request: UnderEpoch | OnTopology | AskRunning | AskStats | Follow | AskExpiring | MovingRequest,
         age_ms: int,
         respond: Respond,
         token: int,
@@ -392,12 +400,17 @@ class ClusterNode:
                 self.transactions.handle(request, respond, token)
             case Follow() | AskExpiring():
                 self._tasks.spawn(self.watches.answer(request, respond, token), "answer a node with watchers")
+            case AskStats():
+                self._tasks.spawn(self._tell_figures(respond, token), "tell the figures")
             case Report():
                 self.mover.report(request, respond, token)
             case HandOver():
                 self._tasks.spawn(self._succession.hand_over(request, respond, token), "hand over as primary")
             case _:
                 self._tasks.spawn(self.mover.holdings.answer(request, respond, token), "answer a stream")
+
+    async def _tell_figures(self, respond: Respond, token: int) -> None:
+        respond(token, Stats(await self._figures()) if self._figures else Unfit("nobody measures this node"))
 
     async def _scan(self, scan: Scan, respond: Respond, token: int) -> None:
         reason = self.fitness.why_no_reads() if self.fitness.bars else None

@@ -7,10 +7,13 @@ for a key costs one look-up in a dictionary and three additions here.
 from __future__ import annotations
 
 from bisect import bisect_left
+from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass, field
 from functools import partial
 from importlib.metadata import version
-from itertools import accumulate
+from itertools import accumulate, pairwise
+from operator import add, sub
 
 from prometheus_client import (
     CONTENT_TYPE_LATEST,
@@ -27,41 +30,58 @@ from prometheus_client.registry import Collector
 VERSION = version("kvstore")
 """Of the package that runs: its installed metadata is the only place that says it."""
 CONTENT_TYPE = CONTENT_TYPE_LATEST
-LATENCY_BOUNDS_S = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 60.0)
-"""From a read out of memory to the longest timeout a request may have."""
+LATENCY_BOUNDS_S = (
+    *(0.00005, 0.0001, 0.00025, 0.0005, 0.00075, 0.001, 0.0015, 0.0025, 0.0035, 0.005, 0.0075),
+    *(0.01, 0.015, 0.025, 0.035, 0.05, 0.075, 0.1, 0.15, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 60.0),
+)
+"""From a read out of memory to the longest timeout a request may have; closest where strong reads and writes lie."""
 WAIT_BOUNDS_S = (0.01, 0.1, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 120.0, 300.0, 600.0)
 """From a lock that was free to the longest wait that may be asked for."""
 METHODS = frozenset({"GET", "HEAD", "PUT", "DELETE", "POST"})
 """Others count as one, so that a stranger can't make up labels."""
 
+SeriesKey = tuple[str, str, int]
+"""Method, level and status."""
 Family = type[GaugeMetricFamily] | type[CounterMetricFamily]
 Reading = float | Mapping[tuple[str, ...], float]
 """A number, or one per tuple of label values."""
 
 
-class _Series:
-    """The requests of one method, level and status, and how long they took, in buckets."""
+@dataclass(slots=True)
+class Series:
+    """How often something was done, and how long it took, in the buckets of LATENCY_BOUNDS_S."""
 
-    __slots__ = ("buckets", "count", "seconds")
-
-    def __init__(self) -> None:
-        self.count, self.seconds = 0, 0.0
-        self.buckets = [0] * (len(LATENCY_BOUNDS_S) + 1)
+    count: int = 0
+    seconds: float = 0.0
+    buckets: list[int] = field(default_factory=lambda: [0] * (len(LATENCY_BOUNDS_S) + 1))
 
     def took(self, seconds: float) -> None:
+        """Notes a time; `count` is the caller's, for not all is timed."""
         self.seconds += seconds
         self.buckets[bisect_left(LATENCY_BOUNDS_S, seconds)] += 1
 
-    def merge(self, other: _Series) -> None:
-        self.seconds += other.seconds
-        self.buckets = [a + b for a, b in zip(self.buckets, other.buckets, strict=True)]
+    def __add__(self, other: Series) -> Series:
+        return Series(self.count + other.count, self.seconds + other.seconds, [*map(add, self.buckets, other.buckets)])
+
+    def __sub__(self, other: Series) -> Series:
+        return Series(self.count - other.count, self.seconds - other.seconds, [*map(sub, self.buckets, other.buckets)])
+
+    def quantile_s(self, share: float) -> float:
+        """Estimated as Prometheus does: times lie evenly within a bucket."""
+        rank = share * sum(self.buckets)
+        for (low_s, high_s), count in zip(pairwise((0, *LATENCY_BOUNDS_S)), self.buckets, strict=False):
+            if count and rank <= count:
+                return low_s + (high_s - low_s) * rank / count
+            rank -= count
+        return LATENCY_BOUNDS_S[-1]
 
 
 class Metrics(Collector):
     """Counts requests, and reads what others registered when it is scraped."""
 
     def __init__(self) -> None:
-        self._series: dict[tuple[str, str, int], _Series] = {}
+        self._series: dict[SeriesKey, Series] = {}
+        self.commits = Series()
         self._registered: dict[str, Callable[[], Metric]] = {}
         self._registry = CollectorRegistry(auto_describe=False)
         self._registry.register(self)
@@ -81,10 +101,14 @@ class Metrics(Collector):
         series = self._series.get((method, level, status))
         if series is None:
             name = method if method in METHODS else "other"
-            series = self._series.setdefault((name, level, status), _Series())
+            series = self._series.setdefault((name, level, status), Series())
         series.count += 1
         if seconds is not None:
             series.took(seconds)
+
+    def requests(self) -> dict[SeriesKey, Series]:
+        """A copy of all that was counted so far."""
+        return {key: Series() + series for key, series in self._series.items()}
 
     def gauge(self, name: str, help: str, read: Callable[[], Reading], labels: tuple[str, ...] = ()) -> None:
         """Registers a value that goes up and down, read at each scrape. Raises ValueError for a name given twice."""
@@ -103,6 +127,7 @@ class Metrics(Collector):
         for family in self._registered.values():
             yield family()
         yield self._latencies()
+        yield _histogram("kvstore_commit_seconds", "Time to make a batch durable", {(): self.commits})
 
     def _register(
         self, kind: Family, name: str, help: str, read: Callable[[], Reading], labels: tuple[str, ...]
@@ -115,16 +140,19 @@ class Metrics(Collector):
         return {(method, level, str(status)): one.count for (method, level, status), one in self._series.items()}
 
     def _latencies(self) -> Metric:
-        latencies: dict[tuple[str, str], _Series] = {}
+        latencies: defaultdict[tuple[str, ...], Series] = defaultdict(Series)
         for (method, level, _), series in self._series.items():
-            latencies.setdefault((method, level), _Series()).merge(series)
-        latency = HistogramMetricFamily(
-            "kvstore_request_seconds", "Time from a request's head to its answer", labels=("method", "level")
-        )
-        bounds = [*map(repr, LATENCY_BOUNDS_S), "+Inf"]
-        for names, taken in latencies.items():
-            latency.add_metric(names, list(zip(bounds, accumulate(taken.buckets), strict=True)), taken.seconds)
-        return latency
+            latencies[method, level] += series
+        told = "Time from a request's head to its answer"
+        return _histogram("kvstore_request_seconds", told, latencies, ("method", "level"))
+
+
+def _histogram(name: str, help: str, series: Mapping[tuple[str, ...], Series], labels: tuple[str, ...] = ()) -> Metric:
+    family = HistogramMetricFamily(name, help, labels=labels)
+    bounds = [*map(repr, LATENCY_BOUNDS_S), "+Inf"]
+    for values, taken in series.items():
+        family.add_metric(values, list(zip(bounds, accumulate(taken.buckets), strict=True)), taken.seconds)
+    return family
 
 
 def _family(kind: Family, name: str, help: str, read: Callable[[], Reading], labels: tuple[str, ...]) -> Metric:

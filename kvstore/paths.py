@@ -11,6 +11,7 @@ INCR, APPEND, TOUCH, GETSET = "/v1/incr/", "/v1/append/", "/v1/touch/", "/v1/get
 LISTING, HELD_LOCKS, BATCH, CLUSTER = "/v1/kv", "/v1/locks", "/v1/batch", "/v1/cluster"
 TXN, COUNT, WATCH = "/v1/txn", "/v1/count", "/v1/watch"
 PLACEMENT = "/v1/cluster/partitions"
+STATS = "/v1/stats"
 PLAN, COMMIT, PROGRESS = "/v1/cluster/plan", "/v1/cluster/commit", "/v1/cluster/progress"
 ABORT, RECOVER = "/v1/cluster/abort", "/v1/cluster/recover"
 TOKENS, WHOAMI = "/v1/tokens", "/v1/whoami"

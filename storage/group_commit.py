@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Mapping
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any, TypeVar
 
 from kvstore.storage.engine import Batch, CommitFailed, Engine, NotNow, StorageError
@@ -43,6 +44,8 @@ class GroupCommit:
         """Why the batch under way waits: for room on the disk, or for another program."""
         self.gathering = 1
         """The ticket of whatever is put now."""
+        self.timed: Callable[[], AbstractContextManager[None]] = nullcontext
+        """Entered for as long as each commit takes."""
         self._pending = Batch()
         self._under_way = Batch()
         self._callbacks: dict[int, list[Callable[[], None]]] = {}
@@ -204,7 +207,8 @@ class GroupCommit:
             self._under_way, self._pending = self._pending, Batch()
             ticket, self.gathering = self.gathering, self.gathering + 1
             try:
-                await self._write_when_possible()
+                with self.timed():
+                    await self._write_when_possible()
             except NotNow as failure:
                 self._end_with(failure)
                 return

@@ -17,6 +17,7 @@ from kvstore.cluster.protocol.intents import TransactionStep
 from kvstore.cluster.protocol.lock_messages import LockReply, LockRequest
 from kvstore.cluster.protocol.moving_messages import MovingReply, MovingRequest
 from kvstore.cluster.protocol.repair_messages import Inventory, RaisePromise, RepairReply, RepairRequest
+from kvstore.cluster.protocol.stats_messages import AskStats, Stats
 from kvstore.cluster.protocol.watch_messages import AskExpiring, Expiring, Follow, Notes
 from kvstore.cluster.requests import Conflict, Overloaded, Unavailable, Unknown, Written
 from kvstore.storage.ballot import NONE, Ballot
@@ -324,6 +325,7 @@ Request = (
     | Scan
     | Heartbeat
     | AskRunning
+    | AskStats
     | Follow
     | AskExpiring
     | RepairRequest
@@ -347,6 +349,7 @@ Reply = (
     | Scanned
     | Alive
     | Running
+    | Stats
     | Notes
     | Expiring
     | RepairReply
@@ -378,4 +381,4 @@ def is_harmless(request: Request) -> bool:
     kind = type(request.request if type(request) is UnderEpoch else request)
     if kind is Forward:
         return type(request.change) is Settle  # type: ignore[union-attr]
-    return kind is Heartbeat or kind is Read or kind is DigestRead or kind is Scan
+    return kind is Heartbeat or kind is Read or kind is DigestRead or kind is Scan or kind is AskStats

@@ -22,6 +22,7 @@ from kvstore.cluster.tasks import settle
 from kvstore.cluster.transactions.outcomes import TransactionOutcome, TransactionRequest
 from kvstore.cluster.watching.events import Watcher
 from kvstore.cluster.watching.watches import Watch
+from kvstore.stats.report import Report
 
 MemberState = Literal["self", "alive", "suspect", "down"]
 """How a node sees a member: itself, heard lately, not heard for a while, given up on for routing."""
@@ -98,6 +99,9 @@ class Backend(Protocol):
 
         A question to each replica, not a read: nothing is settled or repaired by it.
         """
+
+    async def stats(self) -> Report:
+        """How each member has been doing in the last seconds, and which is slow."""
 
     async def repair(self, partition: int, timeout_s: float) -> PartitionRepaired | str:
         """Compares the partition's replicas now and brings them together; why not, where none could be asked."""

@@ -59,6 +59,11 @@ async def overview(visit: Visit) -> Answer:
     )
 
 
+async def stats(visit: Visit) -> Answer:
+    """GET /v1/stats."""
+    return json_answer(asdict(await visit.service.backend.stats()))
+
+
 async def placement(visit: Visit) -> Answer:
     """GET /v1/cluster/partitions: the replica set of a key, and with versions=true what each replica holds."""
     view, choice = visit.service.view, visit.choice

@@ -38,6 +38,7 @@ from kvstore.paths import (
     PLAN,
     PROGRESS,
     RECOVER,
+    STATS,
     TOKENS,
     TOUCH,
     TXN,
@@ -123,6 +124,7 @@ def routes(service: Service, streams: Streams) -> Routes:
                 f"{CLUSTER}/{name}": {"POST": of_members(partial(changes.stage, kind))}
                 for name, kind in changes.STEPS.items()
             },
+            STATS: readable(Route(node_pages.stats, TOKEN, NODE, nothing, check=accepts_json)),
             PLAN: readable(of_members(changes.plan)),
             COMMIT: {"POST": of_members(changes.commit)},
             PROGRESS: readable(of_members(changes.progress)),

@@ -8,7 +8,9 @@ from typing import TYPE_CHECKING
 from kvstore.cluster.clock import Clock
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.node import ClusterNode
+from kvstore.http.backend import ClusterView
 from kvstore.metrics import Metrics
+from kvstore.stats.vitals import Vitals
 from kvstore.storage.engine import Engine
 from kvstore.storage.group_commit import GroupCommit
 
@@ -103,6 +105,21 @@ class Measures:
     def _offsets(self) -> Labelled:
         by_slot = self._topology().by_slot
         return {(by_slot[slot].name,): offset_s for slot, offset_s in self._cluster.wall_watch.offsets_s().items()}
+
+
+def register_health(metrics: Metrics, view: ClusterView, vitals: Vitals) -> None:
+    """Whether the node is ready, gets to run, and hears its peers."""
+
+    def peers() -> Labelled:
+        return {(member.name,): int(member.state == "alive") for member in view.members if member.state != "self"}
+
+    def round_trips() -> Labelled:
+        return {(name,): times.p50_ms / 1000 for name, times in vitals.round_trips().items()}
+
+    metrics.gauge("kvstore_ready", "1 while this node is fit and sees a majority", lambda: int(not view.unready()))
+    metrics.gauge("kvstore_peer_up", "1 while this node hears that member", peers, ("peer",))
+    metrics.gauge("kvstore_peer_round_trip_seconds", "Median of the last ten seconds", round_trips, ("peer",))
+    metrics.counter("kvstore_stalled_seconds", "The process was due to run, and did not", lambda: vitals.stalled_s)
 
 
 def register_tls(metrics: Metrics, ports: Mapping[str, PortTls]) -> None:

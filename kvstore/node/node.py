@@ -49,9 +49,12 @@ from kvstore.logs import configure
 from kvstore.metrics import Metrics
 from kvstore.node.birthplace import born_at
 from kvstore.node.encryption import start_tls
-from kvstore.node.measures import Measures, register_tls
+from kvstore.node.measures import Measures, register_health, register_tls
 from kvstore.node.standing import Standing
 from kvstore.node.view import NodeView
+from kvstore.stats.report import Report
+from kvstore.stats.survey import survey
+from kvstore.stats.vitals import Vitals
 from kvstore.storage import engine
 from kvstore.storage.ballot import unix_ms_of
 from kvstore.storage.group_commit import GroupCommit
@@ -143,8 +146,7 @@ class Node:
         await self._cluster.load()
         self._view = NodeView(config, standing, self._cluster, self._transport, lambda: self._is_draining)
         self._http = HttpServer(config, self, self._cluster.locks, self._view, self.metrics, self._clock.wall_ms)
-        measures = Measures(self._cluster, self._engine, self._commits, standing.topology, self._clock)
-        measures.register(self.metrics)
+        self._measure()
         register_tls(self.metrics, tls)
         listen = config.peer_listen or config.peer
         await self._transport.start(listen.host, listen.port, self.slot)
@@ -158,6 +160,15 @@ class Node:
         await self._http.start(tls.get(HTTP))
         self._http_address = self._http.address
         log.info("serving", http=str(config.http), peer=str(config.peer), epoch=topology.epoch, data=str(config.data))
+
+    def _measure(self) -> None:
+        cluster, topology = self._cluster, self.standing.topology
+        vitals = Vitals(cluster, self._commits, self.metrics, topology)
+        self._commits.timed = vitals.committing
+        cluster.measure_by(vitals.heard, vitals.figures)
+        self._tasks.spawn(vitals.run(), "take the pulse")
+        Measures(cluster, self._engine, self._commits, topology, self._clock).register(self.metrics)
+        register_health(self.metrics, self._view, vitals)
 
     async def stop(self) -> None:
         """Says that it is not ready, sees its clients off, hands its primaries over, closes links and folder.
@@ -304,6 +315,10 @@ class Node:
         by_slot = self._membership.topology.by_slot
         answers = await self._cluster.versions(key, timeout_s)
         return {by_slot[slot].name: version_of(answer) for slot, answer in answers.items()}
+
+    async def stats(self) -> Report:
+        """See Backend."""
+        return await survey(self._config.name, self._membership.topology.members, self._cluster.context)
 
     async def repair(self, partition: int, timeout_s: float) -> PartitionRepaired | str:
         """See Backend."""

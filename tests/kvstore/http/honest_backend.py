@@ -38,6 +38,7 @@ from kvstore.cluster.transactions.outcomes import Ended, NotYetSupported, Transa
 from kvstore.cluster.watching.events import Blind, Watcher
 from kvstore.cluster.watching.watches import Watch
 from kvstore.http.backend import MemberView, Unreachable
+from kvstore.stats.report import Report
 from kvstore.storage.ballot import NONE, ballot_of
 from kvstore.storage.engine import ScanEntry
 from kvstore.storage.record import Record
@@ -175,6 +176,9 @@ class HonestBackend:
     async def versions(self, key: bytes, timeout_s: float) -> Mapping[str, int | Unreachable | None]:
         record = self.records.get(key)
         return {"n1": record.origin if record else None, "n2": None, "n3": "unreachable"}
+
+    async def stats(self) -> Report:
+        return Report("n1", [], [])
 
     async def repair(self, partition: int, timeout_s: float) -> PartitionRepaired | str:
         await self._arrive(("repair", partition, timeout_s))

@@ -45,7 +45,8 @@ async def make(node: Node, *allow: str, by: str = ROOT, **more: Any) -> str:
 
 def needed(method: str, path: str) -> str | None:
     """What the manual says, apart from the table. A new route is the cluster's admin's until it is named here."""
-    if path in ("/", "*", "/openapi.json", "/livez", "/readyz", "/metrics", "/v1/cluster", "/v1/whoami", "/v1/batch"):
+    for_all = ("/", "*", "/openapi.json", "/livez", "/readyz", "/metrics")
+    if path in (*for_all, "/v1/cluster", "/v1/stats", "/v1/whoami", "/v1/batch"):
         return None
     if path == "/v1/txn":
         return None
