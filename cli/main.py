@@ -43,6 +43,7 @@ COMMANDS = {
     "import": "kvstore.cli.transfer.commands",
     "export": "kvstore.cli.transfer.commands",
     "status": "kvstore.cli.cluster",
+    "top": "kvstore.cli.top.command",
     "cluster": "kvstore.cli.members.commands",
     "token": "kvstore.cli.tokens",
     "certs": "kvstore.cli.certs",

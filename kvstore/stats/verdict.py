@@ -16,8 +16,8 @@ FACTOR = 3
 """So many times worse than the others is slow; what all suffer alike is the pace of their machines."""
 NOTICED_MS, ALWAYS_MS = 20, 400
 """Less is never slow; more is slow whatever the others do."""
-STALLED_NOTICED, STALLED_ALWAYS = 0.15, 0.7
-"""The same of the share of the time that a process stands still."""
+STALLED_NOTICED, STALLED_ALWAYS = 0.1, 0.7
+"""The same of the share of the time that a process is kept waiting. It sleeps through about half of short stops."""
 BUSY_MS = 100
 """A loop that is so far behind by its own work."""
 ADVICE: Mapping[Cause, str] = {
@@ -49,7 +49,9 @@ def _processes(told: Mapping[str, Figures]) -> Iterator[Slow]:
             continue
         others = [other.stalled for other_name, other in told.items() if other_name != name]
         if lag.p99_ms >= NOTICED_MS and _stands_out(figures.stalled, others, STALLED_NOTICED, STALLED_ALWAYS):
-            yield _slow(name, "process", f"is starved or throttled: it stands still {figures.stalled:.0%} of the time")
+            yield _slow(
+                name, "process", f"is starved or throttled: it is kept waiting {figures.stalled:.0%} of the time"
+            )
         elif lag.now_ms >= BUSY_MS:
             yield _slow(name, "busy", f"has too much to do: all that comes waits {lag.now_ms:.0f} ms for its turn")
 

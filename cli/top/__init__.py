@@ -1,0 +1,1 @@
+"""`top`: how the members are doing, live."""

@@ -1,0 +1,40 @@
+"""Who is blamed for which figures."""
+
+from __future__ import annotations
+
+import pytest
+
+from kvstore.cluster.protocol.stats_messages import Figures, Times, Traffic
+from kvstore.stats.report import MemberStats
+from kvstore.stats.verdict import judge
+
+
+def member(name: str, commit: float = 2, lag: float = 0, stalled: float = 0, **trips: float) -> MemberStats:
+    def times(ms: float) -> Times:
+        return Times(ms, ms, ms)
+
+    round_trips = {peer: times(trips.get(peer, 1)) for peer in "abc" if peer != name}
+    idle = Traffic("all", "", 0, 0, 0, None, None)
+    return MemberStats(name, "", "ok", Figures(10, idle, [], round_trips, times(commit), times(lag), stalled, 0, 0, []))
+
+
+A, B, C = map(member, "abc")
+CASES = {
+    "healthy": ([A, B, member("c", commit=12, a=8)], []),
+    "modest machines": ([member(name, commit=40, lag=20, stalled=0.3) for name in "abc"], []),
+    "all clients at one node": ([A, B, member("c", commit=50, lag=25, a=40, b=40)], []),
+    "too many of them": ([A, B, member("c", commit=300, lag=200)], ["c busy"]),
+    "a slow disk": ([A, B, member("c", commit=50)], ["c disk"]),
+    "two slow disks": ([A, member("b", commit=50), member("c", commit=50)], ["b disk", "c disk"]),
+    "alone with a very slow disk": ([member("a", commit=900)], ["a disk"]),
+    "slow only towards it": ([member("a", c=80), member("b", c=80), C], ["c link"]),
+    "one slow link": ([A, member("b", c=80), C], ["b link"]),
+    "throttled": ([member("a", c=90), member("b", c=90), member("c", commit=99, lag=30, stalled=0.5)], ["c process"]),
+    "paused": ([A, B, MemberStats("c", "", "silent")], ["c silent"]),
+    "dead or older": ([A, MemberStats("b", "", "down"), MemberStats("c", "", "older")], []),
+}
+
+
+@pytest.mark.parametrize(("members", "blamed"), CASES.values(), ids=CASES)
+def test_the_verdict(members: list[MemberStats], blamed: list[str]) -> None:
+    assert [f"{slow.member} {slow.cause}" for slow in judge(members)] == blamed

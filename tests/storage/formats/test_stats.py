@@ -1,0 +1,21 @@
+"""The figures of protocol 7 on the wire: later versions must read them."""
+
+from __future__ import annotations
+
+from kvstore.cluster.link.frames import Replies, Requests, decode_replies, decode_requests
+from kvstore.cluster.protocol.stats_messages import AskStats, Figures, Stats, Times, Traffic
+
+TOTAL = Traffic("all", "", count=1, per_s=2, errors=3, p50_ms=4, p99_ms=None)
+FIGURES = Figures(10, TOTAL, [], {"n2": Times(1, 2, 3)}, None, None, stalled=0.5, cpu=1, disk_free_bytes=9, unfit=["u"])
+
+
+def test_figures_are_read_as_they_were_written() -> None:
+    requests = bytes.fromhex("950708099192009155c400")
+    replies = bytes.fromhex(
+        "940791920092558aa877696e646f775f730aa5746f74616c87a96f7065726174696f6ea3616c6ca56c6576656ca0a5636f756e7401a5"
+        "7065725f7302a66572726f727303a67035305f6d7304a67039395f6d73c0a8726571756573747390ab726f756e645f747269707381a2"
+        "6e3283a67035305f6d7301a67039395f6d7302a66e6f775f6d7303a6636f6d6d6974c0a86c6f6f705f6c6167c0a77374616c6c6564cb"
+        "3fe0000000000000a363707501af6469736b5f667265655f627974657309a5756e66697491a1750000"
+    )
+    assert decode_requests(requests) == Requests(7, 8, 9, [(0, AskStats())])
+    assert decode_replies(replies) == Replies(7, [(0, Stats(FIGURES))])
