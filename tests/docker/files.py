@@ -19,7 +19,7 @@ RATE_INTERVAL = "$__rate_interval"
 _METRIC = re.compile(r"\b(?:up|(?:kvstore|process)_\w+)\b")
 _MATCHERS = re.compile(r"\{([^}]*)\}")
 _BY = re.compile(r"\bby \(([^)]*)\)")
-_LEGEND = re.compile(r"\{\{(\w+)\}\}")
+_LEGEND = re.compile(r"\{\{(?: \$labels\.)?(\w+) ?\}\}")
 
 
 def yaml_of(path: str) -> Any:
@@ -35,7 +35,7 @@ def dashboard() -> dict[str, Any]:
 
 @dataclass(frozen=True)
 class Query:
-    """One query of the dashboard."""
+    """One query of the dashboard, or of an alert."""
 
     panel: str
     expression: str
@@ -49,7 +49,7 @@ class Query:
     @property
     def labels(self) -> set[str]:
         """Labels that it chooses by, sums by, or shows."""
-        chosen = {matcher for inside in _MATCHERS.findall(self.expression) for matcher in re.findall(r"(\w+)=", inside)}
+        chosen = {name for inside in _MATCHERS.findall(self.expression) for name in re.findall(r"(\w+)[=!]", inside)}
         summed = {name.strip() for inside in _BY.findall(self.expression) for name in inside.split(",")}
         return chosen | summed | set(_LEGEND.findall(self.legend))
 
@@ -65,6 +65,16 @@ def queries() -> list[Query]:
         for panel in dashboard()["panels"]
         for target in panel.get("targets", ())
     ]
+
+
+def alerts() -> list[dict[str, Any]]:
+    """Prometheus' rules."""
+    return [rule for group in yaml_of("deploy/prometheus/alerts.yml")["groups"] for rule in group["rules"]]
+
+
+def alert_queries() -> list[Query]:
+    """All that they ask."""
+    return [Query(rule["alert"], rule["expr"], rule["annotations"]["summary"]) for rule in alerts()]
 
 
 def stages() -> Iterator[tuple[str, str, list[str]]]:

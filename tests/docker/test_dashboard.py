@@ -11,9 +11,11 @@ from pathlib import Path
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
+from kvstore.tls.authority import Authority
 from tests.cluster.client import Client
+from tests.cluster.encrypted import flags_of
 from tests.cluster.harness import ClusterHarness
-from tests.docker.files import DEPLOY, Query, dashboard, queries, yaml_of
+from tests.docker.files import DEPLOY, Query, alert_queries, dashboard, queries, yaml_of
 
 FROM_PROMETHEUS = {"instance", "job"}
 """Labels that Prometheus itself adds."""
@@ -25,7 +27,9 @@ def exported(tmp_path_factory: pytest.TempPathFactory) -> Mapping[str, set[str]]
     """Each metric that a real node exports once it has been used, with the names of its labels."""
     labels: dict[str, set[str]] = defaultdict(set, up=set())
     lock = {"Content-Type": "application/json"}
-    with ClusterHarness(tmp_path_factory.mktemp("exported")) as cluster:
+    authority = Authority(tmp_path_factory.mktemp("authority"))
+    flags = {name: flags_of(authority.node(name), authority.cert) for name in ("n1", "n2", "n3")}
+    with ClusterHarness(tmp_path_factory.mktemp("exported"), flags=["--allow-plaintext"], node_flags=flags) as cluster:
         client = Client(cluster.http_address("n1"))
         assert client.put("k", b"v").status == 200
         assert client.call("POST", "/v1/locks/l", b'{"owner": "o", "ttl": "10s"}', lock).status == 201
@@ -37,7 +41,7 @@ def exported(tmp_path_factory: pytest.TempPathFactory) -> Mapping[str, set[str]]
 
 
 @pytest.mark.cluster
-@pytest.mark.parametrize("query", queries(), ids=lambda query: f"{query.panel}: {query.legend}")
+@pytest.mark.parametrize("query", queries() + alert_queries(), ids=lambda query: f"{query.panel}: {query.legend}")
 def test_a_real_node_exports_what_the_query_reads(query: Query, exported: Mapping[str, set[str]]) -> None:
     assert query.metrics
     assert query.metrics <= exported.keys()
