@@ -474,7 +474,8 @@ FAULTS = (
         "a weak write that a strong one pushes out is kept aside",
         "an acknowledged weak write is lost to an older value",
         lambda: [patch.object(Acceptor, "displaces", _displaces_nothing)],
-        replace(DUELS, weak_writes=6.0, keys=3),
+        scenes.UNCOMPARED,
+        scenes.push_out_the_only_copy,
     ),
     Fault(
         "hint-dropped",

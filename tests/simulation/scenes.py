@@ -1,12 +1,14 @@
-"""Scenes: moments in a change of members that chance brings about too rarely to count on. Each is a world's script."""
+"""Scenes: moments that chance brings about too rarely to count on. Each is a world's script."""
 
 from __future__ import annotations
 
 import asyncio
 
+from kvstore.cluster.levels import Level
 from kvstore.cluster.membership.steps import Join, Replace, Replicas
 from kvstore.cluster.membership.topology import Phase, Topology
 from kvstore.cluster.moving.stream import STREAMED
+from kvstore.cluster.protocol.changes import RENEW
 from kvstore.cluster.tasks import until
 from tests.simulation.machine import Machine
 from tests.simulation.operators import Operator
@@ -15,6 +17,7 @@ from tests.simulation.world import World
 
 THREE = Options(spares=1, clients=0, keys=12, partitions=8, timeout_s=8.0)
 ONE = Options(nodes=1, spares=1, clients=0, keys=12, move_bytes_per_s=50, anti_entropy_interval_s=20.0)
+UNCOMPARED = Options(clients=0, w_all=0.0, anti_entropy_interval_s=20.0)
 WITHIN_S = 10.0
 
 
@@ -68,6 +71,23 @@ async def wake_up_the_replaced(world: World) -> None:
     for key in sorted(world.journal.by_key()):
         await operator.read(key, 1, key)
     world.machines[2].kill("it is not needed any more")
+
+
+async def push_out_the_only_copy(world: World) -> None:
+    """Of UNCOMPARED: n2 alone has a weak write, and the others propose an older one again under a higher ballot."""
+    operator = Operator(world, "operator", 0)
+    for host, value in ((0, "older"), (2, "newer")):
+        world.heal()
+        await world.until(world.is_everybody_whole, WITHIN_S, "all are fit")
+        world.network.isolate(host)
+        await operator.write(value, host, "k0", value, level=Level.WEAK)
+        world.machines[host].kill("before it keeps a hint, which would be a second copy")
+        await asyncio.sleep(WITHIN_S / 2)
+    process, settled = world.machines[0].process, world.loop.create_future()
+    context = process.node.context
+    renewal = (b"k0", RENEW, world.topology.majority, context.clock.monotonic_s() + WITHIN_S, settled.set_result)
+    world.loop.call_soon(context.submit, *renewal, context=process.life.context)
+    await settled
 
 
 async def _begin(world: World) -> Operator:

@@ -17,6 +17,7 @@ QUICK = (
     "old-folder-asks-only-a-majority",
     "copy-taken-for-its-node",
     "expiry-not-settled",
+    "displaced-write-forgotten",
     "hint-dropped",
     "fence-reset-on-release",
     "fence-not-looked-at",
