@@ -50,6 +50,7 @@ COMMANDS = {
     "health": "kvstore.cli.health",
     "replicas": "kvstore.cli.cluster",
     "repair": "kvstore.cli.cluster",
+    "check": "kvstore.cli.checking.command",
     "verify": "kvstore.cli.verification.command",
 }
 """Which module holds a command, in the order that help shows them."""

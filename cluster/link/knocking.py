@@ -44,6 +44,17 @@ async def knock(
     waits_at: this node's own peer address, if it asks to be admitted.
     """
     connection = _Knock(Hello(identity, ANYBODY, secrets.token_bytes(NONCE_BYTES)), secret, waits_at)
+    return await _told(connection, host, port, tls)
+
+
+async def who_listens(host: str, port: int, identity: Identity) -> Identity | None:
+    """Who the node at that peer address says it is, to one without secret or certificate: nothing proves it."""
+    connection = _Knock(Hello(identity, ANYBODY, secrets.token_bytes(NONCE_BYTES)), b"", None)
+    await _told(connection, host, port, None)
+    return connection.listener
+
+
+async def _told(connection: _Knock, host: str, port: int, tls: Tls | None) -> Topology | str:
     try:
         async with asyncio.timeout(KNOCK_S):
             await connect(connection, host, port, tls)
@@ -60,6 +71,7 @@ class _Knock(FramedConnection):
     def __init__(self, hello: Hello, secret: bytes, waits_at: tuple[str, int] | None) -> None:
         super().__init__()
         self._hello, self._secret, self._waits_at, self._is_proved = hello, secret, waits_at, False
+        self.listener: Identity | None = None
         self.told: asyncio.Future[Topology | str] = asyncio.get_running_loop().create_future()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -75,6 +87,7 @@ class _Knock(FramedConnection):
     def frame_received(self, frame: bytes | bytearray) -> None:
         match decode_greeting(frame):
             case Welcome(identity, nonce, proof):
+                self.listener = identity
                 self.check_certificate(identity.name)
                 said = (self._hello, identity, nonce)
                 if not is_proof(proof, self._secret, "listener", *said):

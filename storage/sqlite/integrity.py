@@ -9,7 +9,10 @@ CRC-32 finds every burst of up to 32 bits and is no defence against an intruder,
 
 from __future__ import annotations
 
+import struct
+from collections.abc import Callable
 from struct import Struct
+from typing import Any
 from zlib import crc32
 
 _ABSENT = -1
@@ -70,3 +73,11 @@ def fact_checksum(name: str, value: bytes) -> int:
 def folder_checksum(incarnation: str, commit_sequence: int) -> int:
     """The checksum of what a folder says about itself."""
     return crc32(_LENGTH.pack(commit_sequence) + incarnation.encode())
+
+
+def is_sound(checksum_of: Callable[[Any, Any], int], row: tuple[Any, Any, Any]) -> bool:
+    """Whether a row of two columns and their checksum is as it was written, types included."""
+    try:
+        return bool(checksum_of(row[0], row[1]) == row[2])
+    except (AttributeError, TypeError, struct.error):
+        return False

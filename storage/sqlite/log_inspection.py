@@ -50,6 +50,8 @@ _FORMAT = 3_007_000
 _PAGE_BYTES_USUAL = 4096
 _PAGE_BYTES = [1 << power for power in range(9, 17)]
 _MASK = 0xFFFF_FFFF
+INDEX_HEADER, _INDEX = Struct("=48s48sI"), Struct("=16xI12x8s8x")
+"""https://sqlite.org/walformat.html#the_wal_index_header"""
 
 _FRAMES_PER_BLOCK = 512
 """Checksummed side by side, 2 MiB of a log: what a processor's cache holds."""
@@ -112,6 +114,25 @@ def damage_of_log(log: bytes) -> str | None:
         if lost:
             return _reason("its header has changed on disk", lost)
     return None
+
+
+def may_hold_commits(log: bytes) -> bool:
+    """Whether SQLite looks for any in it."""
+    return len(log) > _HEADER_BYTES and _header_of(log[:_HEADER_BYTES]) is not None
+
+
+def frames_missing(log: bytes, index: bytes) -> int:
+    """How many committed frames the log has lost at its end, by the index that a killed process left beside it.
+
+    index: its first INDEX_HEADER.size bytes. It is never synced, so it counts only where it is whole and of this log.
+    """
+    if len(index) < INDEX_HEADER.size:
+        return 0
+    header, copy, checkpointed = INDEX_HEADER.unpack(index)
+    frames, salts = _INDEX.unpack(header)
+    if header != copy or checkpointed >= frames or (len(log) >= _HEADER_BYTES and _HEADER.unpack_from(log)[4] != salts):
+        return 0
+    return max(0, int(frames) - max(0, len(log) - _HEADER_BYTES) // (_FRAME_BYTES + _PAGE_BYTES_USUAL))
 
 
 def _damage_of_frames(frames: Sequence[_Frame]) -> str | None:

@@ -24,6 +24,8 @@ ROWS_PER_STEP = 16
 """Rows that are fetched at a time: few, as each may carry a megabyte."""
 
 KEYS_PER_STEP = 256
+LOST_ROWS_MAX = 10_000
+"""No more are looked for: all of a large table may be lost, and one is enough to give the database up."""
 
 OVERFLOW_BYTES_MIN = 400
 """A row this large may go on on other pages (a page of 4096 bytes keeps at least 489 of a row itself)."""
@@ -149,7 +151,8 @@ async def _look_at_one(fetch: Fetch, number: int, key: bytes | None) -> Rot | No
 
 async def _rot_of(fetch: Fetch, look: _Look, reason: str | None) -> Rot:
     key = look.row[0]
-    if damage_of(look.row[: SIZE + 1]) is not None and look.found != look.number:  # then its own key says nothing
+    is_confirmed = look.found == look.number and isinstance(key, bytes) and _has_place(look)
+    if damage_of(look.row[: SIZE + 1]) is not None and not is_confirmed:  # then its own key says nothing
         key = await _key_in_index(fetch, look.number)
         if damage_of((key, *look.row[1 : SIZE + 1])) is not None:
             key = None
@@ -170,7 +173,7 @@ async def _look_for_lost_rows(fetch: Fetch) -> list[Rot]:
     """The other way round: rows that the index of keys leads to, and that are not where they should be."""
     rotten: list[Rot] = []
     after = b""
-    while True:
+    while len(rotten) < LOST_ROWS_MAX:
         try:
             rows = await fetch(schema.KEYS_AND_THEIR_ROWS, (after, KEYS_PER_STEP))
         except sqlite3.DatabaseError as error:
@@ -179,8 +182,9 @@ async def _look_for_lost_rows(fetch: Fetch) -> list[Rot]:
         lost = f"its index leads to where there is none; {_UNREADABLE}"
         rotten += [Rot(-1, key, f"the record of key {shown(key)} is lost: {lost}") for key, row in rows if row is None]
         if len(rows) < KEYS_PER_STEP or not isinstance(rows[-1][0], bytes) or rows[-1][0] <= after:
-            return rotten
+            break
         after = rows[-1][0]
+    return rotten
 
 
 async def _look_at_others(fetch: Fetch) -> ScrubPage:
@@ -203,7 +207,7 @@ async def _look_at_others(fetch: Fetch) -> ScrubPage:
             found = [(row[key_at], read(row)) for row in rows]
             rotten += [Rot(0, key, f"{what} has rotted: {it.reason}") for key, it in found if isinstance(it, Damaged)]
             checked += len(rows)
-            if len(rows) < ROWS_PER_STEP:
+            if len(rows) < ROWS_PER_STEP or rows[-1][0] <= after:
                 break
             after = rows[-1][0]
     return ScrubPage(checked, rotten, None)

@@ -10,12 +10,10 @@ from __future__ import annotations
 import os
 import secrets
 import sqlite3
-import struct
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from itertools import chain
-from typing import Any
 
 from msgspec.structs import replace
 
@@ -37,18 +35,16 @@ from kvstore.storage.keyspace import hash_of
 from kvstore.storage.record import ReplicaState
 from kvstore.storage.sqlite import schema
 from kvstore.storage.sqlite.folder import RESERVE_NAME, DataFolder
-from kvstore.storage.sqlite.integrity import blob_checksum, fact_checksum, folder_checksum
+from kvstore.storage.sqlite.integrity import blob_checksum, fact_checksum, folder_checksum, is_sound
 from kvstore.storage.sqlite.journals.journal_slots import (
     NOTHING_UP_TO,
     JournalSlots,
     RottenEntry,
-    Slot,
-    content_of,
-    number_of,
     packed_entry,
 )
 from kvstore.storage.sqlite.journals.leaf_sums import LeafSums
-from kvstore.storage.sqlite.journals.state_journal import Plan, decode_entry
+from kvstore.storage.sqlite.journals.reading import read_slots, replay
+from kvstore.storage.sqlite.journals.state_journal import Plan
 from kvstore.storage.sqlite.reserve import BYTES_MIN, Reserve
 from kvstore.storage.sqlite.rows import hint_row, kept_row, record_row, text_of
 from kvstore.storage.sqlite.schema import Statement, in_sizes, many
@@ -388,41 +384,21 @@ class Writer:
 
     def _read_folder(self, connection: sqlite3.Connection) -> None:
         about = connection.execute(schema.SELECT_FOLDER).fetchone()
-        if about is None or not _is_sound(folder_checksum, about):
+        if about is None or not is_sound(folder_checksum, about):
             raise self._damaged("its incarnation or its commit sequence")
         self.incarnation, self.commit_sequence, _ = about
         for fact in connection.execute(schema.SELECT_FACTS):
-            if not _is_sound(fact_checksum, fact):
+            if not is_sound(fact_checksum, fact):
                 raise self._damaged(f"the fact {fact[0]!r}")
             self.facts[fact[0]] = fact[1]
         try:
-            leaves = self._read_journal(connection)
+            self.journal_slots, entries = read_slots(connection)
+            self.journalled, leaves = replay(entries)
         except (RottenEntry, TypeError) as error:
             raise self._damaged("the journal of states") from error
+        self.last_entry = max(leaves, default=0)
         self.commit_sequence = max(self.commit_sequence, self.last_entry)
         self.leaf_sums.read(connection, leaves)
-
-    def _read_journal(self, connection: sqlite3.Connection) -> dict[int, bytes]:
-        """Takes in the entries that are still needed; what each says of the leaves, by its number."""
-        found: list[tuple[int, Slot]] = []
-        nothing_up_to = 0
-        for row, entry in connection.execute(schema.SELECT_STATE_JOURNAL):
-            if row == NOTHING_UP_TO:  # the first
-                nothing_up_to = number_of(entry)
-            else:
-                found.append((number_of(entry), Slot(row, len(entry))))
-        self.journal_slots = JournalSlots(found, nothing_up_to)
-        leaves: dict[int, bytes] = {}
-        for number, slot in self.journal_slots.needed:
-            (entry,) = connection.execute(schema.SELECT_JOURNAL_ENTRY, (slot.row,)).fetchone()
-            states, leaves[number] = decode_entry(content_of(entry))
-            self.last_entry = number
-            for key, state in states:
-                if state is None:
-                    self.journalled.pop(key, None)
-                else:
-                    self.journalled[key] = state
-        return leaves
 
     def _bring_up_to_date(self, connection: sqlite3.Connection, version: int) -> None:
         """Gives a folder of an older version what this program needs, in one transaction."""
@@ -433,7 +409,7 @@ class Writer:
             connection.execute("DROP TABLE state_journal")
         connection.execute(schema.STATE_JOURNAL)
         for row, (number, content, checksum) in enumerate(entries, NOTHING_UP_TO + 1):
-            if not _is_sound(blob_checksum, (number, content, checksum)):
+            if not is_sound(blob_checksum, (number, content, checksum)):
                 raise self._damaged("the journal of states")
             connection.execute(schema.WRITE_JOURNAL_ENTRY, (row, packed_entry(number, content)))
         connection.execute(f"PRAGMA user_version = {schema.SCHEMA_VERSION}")
@@ -520,14 +496,6 @@ def _create(connection: sqlite3.Connection) -> None:
     connection.execute(f"PRAGMA application_id = {schema.APPLICATION_ID}")
     connection.execute(f"PRAGMA user_version = {schema.SCHEMA_VERSION}")
     connection.execute("COMMIT")
-
-
-def _is_sound(checksum_of: Callable[[Any, Any], int], row: tuple[Any, Any, Any]) -> bool:
-    """Whether a row of two columns and their checksum is as it was written, types included."""
-    try:
-        return bool(checksum_of(row[0], row[1]) == row[2])
-    except (AttributeError, TypeError, struct.error):
-        return False
 
 
 def pragma(connection: sqlite3.Connection, name: str) -> int:

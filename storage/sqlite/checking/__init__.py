@@ -1,0 +1,1 @@
+"""Looks for damage in a folder that no node uses, and changes no byte of it."""

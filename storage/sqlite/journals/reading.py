@@ -1,0 +1,41 @@
+"""Reads the journal of states from a database. Both functions raise RottenEntry, TypeError or sqlite3.Error."""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Iterable, Iterator
+
+from kvstore.storage.record import ReplicaState
+from kvstore.storage.sqlite import schema
+from kvstore.storage.sqlite.journals.journal_slots import NOTHING_UP_TO, JournalSlots, Slot, content_of, number_of
+from kvstore.storage.sqlite.journals.state_journal import decode_entry
+
+
+def read_slots(connection: sqlite3.Connection) -> tuple[JournalSlots, Iterator[tuple[int, bytes]]]:
+    """The slots; and number and content of the entries that are still needed, in order."""
+    found: list[tuple[int, Slot]] = []
+    nothing_up_to = 0
+    for row, entry in connection.execute(schema.SELECT_STATE_JOURNAL):
+        if row == NOTHING_UP_TO:  # the first
+            nothing_up_to = number_of(entry)
+        else:
+            found.append((number_of(entry), Slot(row, len(entry))))
+    slots = JournalSlots(found, nothing_up_to)
+    return slots, (
+        (number, content_of(connection.execute(schema.SELECT_JOURNAL_ENTRY, (slot.row,)).fetchone()[0]))
+        for number, slot in slots.needed
+    )
+
+
+def replay(entries: Iterable[tuple[int, bytes]]) -> tuple[dict[bytes, ReplicaState], dict[int, bytes]]:
+    """The states that the entries come to; and what each says of the leaves, by its number."""
+    journalled: dict[bytes, ReplicaState] = {}
+    leaves: dict[int, bytes] = {}
+    for number, content in entries:
+        states, leaves[number] = decode_entry(content)
+        for key, state in states:
+            if state is None:
+                journalled.pop(key, None)
+            else:
+                journalled[key] = state
+    return journalled, leaves
