@@ -49,6 +49,7 @@ COMMANDS = {
     "certs": "kvstore.cli.certs",
     "health": "kvstore.cli.health",
     "replicas": "kvstore.cli.cluster",
+    "trace": "kvstore.cli.trace",
     "repair": "kvstore.cli.cluster",
     "check": "kvstore.cli.checking.command",
     "verify": "kvstore.cli.verification.command",

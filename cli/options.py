@@ -332,6 +332,7 @@ reading_options = together([_receipt_option, asking_options])
 writing_options = together(
     [_idempotency_option, _receipt_option, _level_option, _w_option, timeout_option, choices_options]
 )
+tracing_options = together([_level_option, _r_option, _w_option, timeout_option, choices_options])
 editing_options = together([_idempotency_option, _w_option, timeout_option, store_options])
 """Of what is always strong."""
 

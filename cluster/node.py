@@ -75,6 +75,7 @@ from kvstore.cluster.protocol.repair_messages import (
 )
 from kvstore.cluster.protocol.room import TOKENS_KEY
 from kvstore.cluster.protocol.stats_messages import AskStats, Figures, Stats
+from kvstore.cluster.protocol.trace_messages import Recount
 from kvstore.cluster.protocol.watch_messages import AskExpiring, Follow
 from kvstore.cluster.repair.amnesia.recollection import Recollection
 from kvstore.cluster.repair.anti_entropy.loop import INTERVAL_S, AntiEntropy
@@ -87,6 +88,8 @@ from kvstore.cluster.replica.marks import PartitionMarks
 from kvstore.cluster.replica.replica import Replica
 from kvstore.cluster.requests import FencedReadOutcome, ReadRequest
 from kvstore.cluster.tasks import Tasks, settle, until
+from kvstore.cluster.tracing.recorder import Recorder
+from kvstore.cluster.tracing.tracer import Tracer
 from kvstore.cluster.transactions.transactions import Transactions
 from kvstore.cluster.wall_watch import WallWatch
 from kvstore.cluster.watching.asking import Asking
@@ -133,10 +136,12 @@ class ClusterNode:
         purge_after_s: float = PURGE_AFTER_S,
         move_bytes_per_s: int = BYTES_PER_S,
         enter: Callable[[Topology], None] = lambda topology: None,
+        recorder: Recorder | None = None,
     ) -> None:
         """The engine is open, and `commits` writes to it. place: what no copy of its folder shares; see PLACE.
 
         enter(topology): the transport sends what it has queued, and from then on topology() gives this one.
+        recorder: where transport and engine note their times, if they do.
         """
         self._enter = enter
         self._figures: Callable[[], Awaitable[Figures]] | None = None
@@ -161,6 +166,7 @@ class ClusterNode:
         )
         self.context = Context(transport, self.ballots, clock, random, self.roster)
         self.context.epoch = topology().epoch
+        self.tracer = Tracer(self.context, recorder or Recorder(), topology, slot)
         self.prepared = PreparedBallots(self.replica.peek, self._expired_up_to)
         self._company = Company(slot, clock.monotonic_s, self.replica.weak_accepts)
         self.fitness.on_fit = self._on_fit
@@ -384,7 +390,7 @@ class ClusterNode:
 
     def _handle_rare(
         self,
-        request: UnderEpoch | OnTopology | AskRunning | AskStats | Follow | AskExpiring | MovingRequest,
+        request: UnderEpoch | OnTopology | AskRunning | AskStats | Recount | Follow | AskExpiring | MovingRequest,
         age_ms: int,
         respond: Respond,
         token: int,
@@ -402,6 +408,8 @@ class ClusterNode:
                 self._tasks.spawn(self.watches.answer(request, respond, token), "answer a node with watchers")
             case AskStats():
                 self._tasks.spawn(self._tell_figures(respond, token), "tell the figures")
+            case Recount():
+                self._tasks.spawn(self.tracer.answer(request, respond, token), "tell of a request's time")
             case Report():
                 self.mover.report(request, respond, token)
             case HandOver():

@@ -56,6 +56,7 @@ from kvstore.cluster.link.tls import FIRST_BYTES, Accepted, TlsFailed, TlsLayer,
 from kvstore.cluster.membership.topology import Member, Topology, encode_topology
 from kvstore.cluster.protocol.messages import Answer, Lost, Reply, Request, WrongEpoch, has_more
 from kvstore.cluster.tasks import safely
+from kvstore.cluster.tracing.recorder import Wait
 
 IN_FLIGHT_MAX = 20_000
 """Requests of one peer that wait for an answer; more are refused unsent, for they would only wait longer."""
@@ -244,7 +245,7 @@ class _Outgoing(FramedConnection):
         self.identity: Identity | None = None
         """Who is at the other end, once that is proved."""
         self._next = 0
-        self._in_flight: dict[int, OnAnswer] = {}
+        self._in_flight: dict[int, tuple[OnAnswer, Wait | None]] = {}
         self.outbox: Outbox[Request | Raw] = Outbox(self._send)
         self._told: Topology | None = None
         self._hello: Hello | None = None
@@ -276,9 +277,14 @@ class _Outgoing(FramedConnection):
         for number, reply in replies.items:
             if type(reply) is WrongEpoch:
                 self._home.hear_of(reply.topology)
-            on_answer = self._in_flight.get(number) if has_more(reply) else self._in_flight.pop(number, None)
-            if on_answer is not None:
-                safely(on_answer, slot, reply)
+            if number not in self._in_flight:
+                continue
+            on_answer, wait = self._in_flight[number]
+            if not has_more(reply):
+                del self._in_flight[number]
+                if wait is not None:
+                    self._home.recorder.end(wait, self.heard_s, replies.sent_s)
+            safely(on_answer, slot, reply)
         if self._is_retired and not self._in_flight:
             self.fail(RENEWED)
 
@@ -335,7 +341,8 @@ class _Outgoing(FramedConnection):
         if not self.is_ready or not self.is_writable or len(self._in_flight) >= IN_FLIGHT_MAX:
             return False
         self._next += 1
-        self._in_flight[self._next] = on_answer
+        wait = self._home.recorder.sent(request, self._dialler.peer.slot, self._next, self._home.clock.monotonic_s())
+        self._in_flight[self._next] = on_answer, wait
         if encoded is None:
             self.outbox.put(self._next, request, size_of(request))
         else:
@@ -364,7 +371,9 @@ class _Outgoing(FramedConnection):
         self.fail(f"the connection ended{f': {exc}' if exc else ''}")
         waiting, self._in_flight = self._in_flight, {}
         loop = asyncio.get_running_loop()
-        for on_answer in waiting.values():
+        for on_answer, wait in waiting.values():
+            if wait is not None:
+                self._home.recorder.end(wait, self._home.clock.monotonic_s())
             loop.call_soon(partial(on_answer, self._dialler.peer.slot, LOST_SENT))
 
 
@@ -464,6 +473,8 @@ class _Incoming(FramedConnection):
             return
         requests = decode_requests(frame)
         self._heard_s = self._home.clock.monotonic_s()
+        if requests.items:
+            self._home.recorder.frames.append((self._peer, requests.items[0][0], self._heard_s))
         self._home.hand_on(requests, self._peer, self._age_ms(requests.sent_ms), self.respond)
 
     def _age_ms(self, sent_ms: int) -> int:
@@ -551,7 +562,9 @@ class _Incoming(FramedConnection):
         self._outbox.put(number, reply, size_of(reply))
 
     def _send(self, items: list[tuple[int, Reply]]) -> None:
-        self.send_frame(encode(Replies(self._home.topology().epoch, items, *self._home.mark())))
+        home = self._home
+        boot, commit_sequence = home.mark()
+        self.send_frame(encode(Replies(home.topology().epoch, items, boot, commit_sequence, home.clock.monotonic_s())))
         if self.transport is not None and self.transport.get_write_buffer_size() > UNREAD_BYTES_MAX:
             self.fail("it does not read its replies")
             self.transport.abort()  # not close(): that would keep the unread replies until it reads them

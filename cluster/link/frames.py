@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from random import Random
 from struct import Struct
 from typing import Any, Generic, TypeVar, cast
@@ -46,6 +46,7 @@ from kvstore.cluster.protocol.messages import (
 from kvstore.cluster.protocol.moving_messages import Fetched
 from kvstore.cluster.replica.replica import SCAN_VALUE_BYTES_MAX
 from kvstore.cluster.tasks import safely
+from kvstore.cluster.tracing.recorder import Recorder
 
 FRAME_BYTES_MAX = 64 * 1024 * 1024
 """A longer frame ends the connection. Frames are cut at FRAME_BYTES_SOFT, so only a message of its own is long:
@@ -88,6 +89,8 @@ class Replies(msgspec.Struct, frozen=True, array_like=True):
     """The run of the sender's process (membership/peer_memory.py)."""
     commit_sequence: int = 0
     """How far the sender had committed when it sent this: what its replies acknowledge is covered."""
+    sent_s: float = 0.0
+    """By the sender's monotonic clock: to ask it later what took so long (cluster/tracing)."""
 
 
 _encoder = msgspec.msgpack.Encoder()
@@ -158,6 +161,7 @@ class Home:
     on_knock: Callable[[str, Member | None], str | None] = lambda cluster, candidate: "nobody is admitted here"
     """(id or name of the cluster that it looks for, who it is if it wants to be admitted) of a node that knocks and
     has proved the secret; gives the reason not to tell it the topology, or None."""
+    recorder: Recorder = field(default_factory=Recorder)
 
     def hear_of(self, topology: bytes) -> None:
         """What a peer has sent of its topology; mostly nothing."""

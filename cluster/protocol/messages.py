@@ -18,6 +18,7 @@ from kvstore.cluster.protocol.lock_messages import LockReply, LockRequest
 from kvstore.cluster.protocol.moving_messages import MovingReply, MovingRequest
 from kvstore.cluster.protocol.repair_messages import Inventory, RaisePromise, RepairReply, RepairRequest
 from kvstore.cluster.protocol.stats_messages import AskStats, Stats
+from kvstore.cluster.protocol.trace_messages import Recount, Recounted
 from kvstore.cluster.protocol.watch_messages import AskExpiring, Expiring, Follow, Notes
 from kvstore.cluster.requests import Conflict, Overloaded, Unavailable, Unknown, Written
 from kvstore.storage.ballot import NONE, Ballot
@@ -326,6 +327,7 @@ Request = (
     | Heartbeat
     | AskRunning
     | AskStats
+    | Recount
     | Follow
     | AskExpiring
     | RepairRequest
@@ -350,6 +352,7 @@ Reply = (
     | Alive
     | Running
     | Stats
+    | Recounted
     | Notes
     | Expiring
     | RepairReply

@@ -180,6 +180,7 @@ class Connection(web.RequestHandler):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """The socket is open."""
         self.wire = cast(asyncio.Transport, transport)
+        self.other_end.transport = transport
         self.other_end.address = (transport.get_extra_info("peername") or ("",))[0]
         super().connection_made(transport)
         self.quiet_timer = asyncio.get_running_loop().call_later(FIRST_REQUEST_S, self.close_if_quiet)

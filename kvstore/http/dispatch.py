@@ -13,7 +13,8 @@ import secrets
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, NamedTuple, TypeVar, cast
+from time import monotonic
+from typing import Any, NamedTuple, Protocol, TypeVar, cast
 
 import structlog
 from aiohttp import web
@@ -26,7 +27,7 @@ from kvstore.access.keyring import ANYBODY, NOBODY
 from kvstore.access.tokens import without_secrets
 from kvstore.cluster.locks.locks import ClusterLocks
 from kvstore.cluster.pressure.admission import FEW, Admission
-from kvstore.cluster.tasks import Tasks
+from kvstore.cluster.tasks import Tasks, safely
 from kvstore.errors import KvstoreError
 from kvstore.http.access import Access, Need, ReadTokensFirst, WrongToken
 from kvstore.http.answers import (
@@ -49,6 +50,7 @@ from kvstore.http.parameters import Choice, Parameters, timeout_named
 from kvstore.logs import escape_key
 from kvstore.metrics import VERSION, Metrics
 from kvstore.paths import BATCH, LISTING, TOKENS
+from kvstore.tracing import story
 
 REQUEST_ID = istr("X-Request-Id")
 _SANE_ID = re.compile(r"[A-Za-z0-9._:/+=@-]{1,64}", re.ASCII)
@@ -99,6 +101,20 @@ class Client:
     """The name in the one that he has shown."""
     turns: dict[bytes, int] = field(default_factory=dict)
     """Of the keys at which another wrote before he did, what he was told for his next try."""
+    transport: asyncio.BaseTransport | None = None
+
+
+class Onlooker(Protocol):
+    """Tells where the time of requests went; see slow.py."""
+
+    from_s: float
+    """A request that took less is of no interest to it."""
+
+    def over(self, visit: Visit, answer: Answer) -> None:
+        """One has taken that long."""
+
+    async def traced(self, visit: Visit, answer: Answer) -> Answer:
+        """The answer to one that asks for its story."""
 
 
 # -- routes ------------------------------------------------------------------------------------------------------------
@@ -165,6 +181,7 @@ class Dispatcher:
         self._second = -1
         self._date_lines = ""
         self._idle = asyncio.Event()
+        self.onlooker: Onlooker | None = None
         self.in_flight = 0
         self.draining = False
         """Whether the node stops: every answer says so, and closes its connection."""
@@ -230,6 +247,8 @@ class Dispatcher:
         except BaseException:  # the client has gone, or the node stops
             visit.end(None)
             raise
+        if story.HEADER in request.headers and self.onlooker is not None:
+            answer = await self.onlooker.traced(visit, answer)
         if not request.content.is_eof():  # an unread body must not be taken for the next request
             answer.keep_alive = False
         return answer
@@ -358,8 +377,11 @@ class Dispatcher:
                 self.wanted_s = self.clock()
         took_s = None if visit.has_waited else self.clock() - visit.started_s
         self._metrics.count_request(head.method, visit.level, answer.status, took_s)
+        visit.over_s = monotonic()
+        if self.onlooker is not None and visit.over_s - visit.came_s >= self.onlooker.from_s:
+            safely(self.onlooker.over, visit, answer)
         if self._log_requests:
-            log.debug("request", method=head.method, path=_shown(head), status=answer.status, id=visit.request_id)
+            log.debug("request", method=head.method, path=shown_path(head), status=answer.status, id=visit.request_id)
 
     def _common(self, request_id: str) -> str:
         """The header lines that every answer has."""
@@ -395,9 +417,9 @@ class Visit:
     """One request while it is under way, and among those of its kind: from when all of it is here, for a slow client is
     nobody's load."""
 
-    __slots__ = ("_began_s", "_dispatcher", "_on_answer", "admission", "body", "body_bytes", "caller", "choice",
-                 "client", "deeds", "has_read_tokens", "has_waited", "head", "level", "name", "parsed", "query",
-                 "request_id", "route", "session", "started_s")  # fmt: skip
+    __slots__ = ("_began_s", "_dispatcher", "_on_answer", "admission", "body", "body_bytes", "caller", "came_s",
+                 "choice", "client", "deeds", "has_read_tokens", "has_waited", "head", "level", "name", "over_s",
+                 "parsed", "query", "request_id", "route", "session", "started_s")  # fmt: skip
 
     name: Any
     """The key or name in the path; see Route.name_of."""
@@ -424,6 +446,8 @@ class Visit:
         """Once it was let in."""
         self.admission: Admission | None = None
         self.started_s = dispatcher.clock()
+        self.came_s = self.over_s = monotonic()
+        """Exact, unlike the loop's clock."""
         self._began_s: float | None = None
         self.level = ""
         """The level that it asks for, where it has one."""
@@ -452,6 +476,13 @@ class Visit:
     def is_all_here(self) -> bool:
         """Whether all of it has come."""
         return isinstance(self.head, StraightHead) or self.request.content.is_eof()
+
+    @property
+    def at_door_s(self) -> float:
+        """Of one that is over: how long it took until all of it was here and let in."""
+        if self.admission is None:
+            return 0.0
+        return self.over_s - self.came_s if self._began_s is None else self._began_s - self.started_s
 
     def confirm_caller(self) -> None:
         """After a wait, in which his token may have been revoked. Raises Problem."""
@@ -540,7 +571,7 @@ class Visit:
 
 
 def _fault(request: Head, request_id: str) -> Problem:
-    log.exception("request failed", request_id=request_id, method=request.method, path=_shown(request))
+    log.exception("request failed", request_id=request_id, method=request.method, path=shown_path(request))
     reading = request.method in ("GET", "HEAD")
     advice = "Reading again is safe." if reading else "The write may or may not be applied: read before you repeat it."
     detail = f"This node failed. Its log says why, under {request_id}. {advice}"
@@ -557,7 +588,8 @@ def _wrong_method(method: str, known: Collection[str]) -> Problem:
     return Problem("method-not-allowed", detail, headers=f"Allow: {allowed}\r\n")
 
 
-def _shown(request: Head) -> str:
+def shown_path(request: Head) -> str:
+    """Its path as it may stand in a log: escaped, and without query or secrets."""
     path = without_secrets(request.raw_path.partition("?")[0])
     path = TOKENS if path.startswith(TOKENS) else path  # what is revoked may be named by its secret
     return escape_key(path.encode("utf-8", "surrogateescape")[:SHOWN_PATH_CHARACTERS_MAX])

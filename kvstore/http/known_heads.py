@@ -19,6 +19,7 @@ from kvstore import sessions
 from kvstore.http.answers import StraightHead
 from kvstore.http.conditions import KV_FENCE
 from kvstore.paths import KEYS
+from kvstore.tracing import story
 
 HEADS_MAX = 512
 HEAD_BYTES_MAX = 1_024
@@ -39,7 +40,7 @@ _CHANGING = re.compile(
 _CUT_OUT = rb"\r\n\1: \0"
 """Stands for such a value; no head may have a NUL."""
 _METHODS = {b"GET": "GET", b"HEAD": "HEAD", b"PUT": "PUT"}
-_OUT_OF_THE_ORDINARY = (hdrs.TRANSFER_ENCODING, hdrs.EXPECT, hdrs.UPGRADE, KV_FENCE, sessions.HEADER)
+_OUT_OF_THE_ORDINARY = (hdrs.TRANSFER_ENCODING, hdrs.EXPECT, hdrs.UPGRADE, KV_FENCE, sessions.HEADER, story.HEADER)
 """What asks for more than an answer to the bytes that are here."""
 
 

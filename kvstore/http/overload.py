@@ -410,6 +410,7 @@ class LoopLag:
         self._due_s = 0.0
         self.lag_s = 0.0
         """What the loop has been behind in the last quarter of a second."""
+        self.on_woken: Callable[[float], None] = lambda late_s: None
 
     def start(self) -> None:
         """Begins to watch."""
@@ -425,4 +426,5 @@ class LoopLag:
     def _woken(self) -> None:
         self._late_s.append(max(0.0, time.monotonic() - self._due_s))
         self.lag_s = sorted(self._late_s)[len(self._late_s) // 2]
+        self.on_woken(self._late_s[-1])
         self.start()

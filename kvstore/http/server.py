@@ -31,6 +31,7 @@ from kvstore.http.guard import Guard, host_name
 from kvstore.http.overload import Overload
 from kvstore.http.parameters import parameter_set
 from kvstore.http.routes import routes
+from kvstore.http.slow import Stories
 from kvstore.http.watch import WATCHERS_MAX, Streams
 from kvstore.metrics import Metrics
 
@@ -132,6 +133,7 @@ class HttpServer:
         self._dispatcher = Dispatcher(self.service, guard, self.routes, config.log_level == "debug")
         self._listener = HttpListener(self._dispatcher, connections, sockets_max())
         self._entrance: Entrance | None = None
+        self._stories: Stories | None = None
         self._tls: PortTls | None = None
         self._accept: Callable[[], asyncio.Protocol] = self._listener
 
@@ -141,6 +143,12 @@ class HttpServer:
         if self._entrance is None:
             raise RuntimeError("the HTTP server does not listen")
         return Address(self._config.http.host, self._entrance.port)
+
+    def tell_stories(self, stories: Stories) -> None:
+        """From now on slow and traced requests are told of."""
+        self._stories = self._dispatcher.onlooker = stories
+        self.service.overload.lag.on_woken = stories.loop_was_late
+        self.service.metrics.counter("kvstore_slow_requests", "Those above --slow-request-s", lambda: stories.slow)
 
     async def start(self, tls: PortTls | None = None) -> None:
         """Listens. Raises OSError when the address can't be had."""
@@ -194,6 +202,8 @@ class HttpServer:
             log.warning("http stops with requests under way", requests=self._dispatcher.in_flight)
         await self._listener.shutdown(CLOSE_S)
         await self._tasks.cancel_all()
+        if self._stories is not None:
+            await self._stories.close()
         if self.service.audit is not None:
             self.service.audit.close()
 

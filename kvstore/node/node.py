@@ -39,18 +39,21 @@ from kvstore.cluster.requests import (
     WriteRequest,
 )
 from kvstore.cluster.tasks import Tasks, settle, until
+from kvstore.cluster.tracing.recorder import Recorder
 from kvstore.cluster.transactions.outcomes import TransactionOutcome, TransactionRequest
 from kvstore.cluster.watching.events import Blind, Watcher
 from kvstore.cluster.watching.watches import Watch
 from kvstore.config import ConfigError, NodeConfig
 from kvstore.http.backend import Unreachable
 from kvstore.http.server import HttpServer, allow_files
+from kvstore.http.slow import Stories
 from kvstore.logs import configure
 from kvstore.metrics import Metrics
 from kvstore.node.birthplace import born_at
 from kvstore.node.encryption import start_tls
 from kvstore.node.measures import Measures, register_health, register_tls
 from kvstore.node.standing import Standing
+from kvstore.node.timed_engine import TimedEngine
 from kvstore.node.view import NodeView
 from kvstore.stats.report import Report
 from kvstore.stats.survey import survey
@@ -80,13 +83,14 @@ class Node:
         self._clock = _clock()
         self._random = SystemRandom()  # nonces and the marks of this run are among what it is asked for
         self._tasks = Tasks()
+        self._recorder = Recorder()
         self._use_folder()
         self._is_draining = False
         self.metrics = Metrics()
 
     def _use_folder(self) -> None:
         """Whoever of the two writes when it fails, the process ends."""
-        self._engine = SqliteEngine(self._config.data, on_failure=self._commit_failed)
+        self._engine = TimedEngine(self._config.data, self._recorder, on_failure=self._commit_failed)
         self._commits = GroupCommit(self._engine, self._commit_failed)
 
     async def start(self) -> None:
@@ -119,6 +123,7 @@ class Node:
             on_replies=lambda *told: self._cluster.recollection.peers.told(*told),  # noqa: PLW0108
             learn=self._learn,
             on_knock=self._on_knock,
+            recorder=self._recorder,
         )
         self._transport = PeerTransport(home, self._tasks)
         self._cluster = ClusterNode(
@@ -140,6 +145,7 @@ class Node:
             purge_after_s=config.purge_after_s,
             move_bytes_per_s=config.move_bytes_per_s,
             enter=self._enter,
+            recorder=self._recorder,
         )
         self.admin = self._cluster.admin
         self._commits.start()
@@ -147,6 +153,7 @@ class Node:
         self._view = NodeView(config, standing, self._cluster, self._transport, lambda: self._is_draining)
         self._http = HttpServer(config, self, self._cluster.locks, self._view, self.metrics, self._clock.wall_ms)
         self._measure()
+        self._http.tell_stories(Stories(config, self._cluster.tracer))
         register_tls(self.metrics, tls)
         listen = config.peer_listen or config.peer
         await self._transport.start(listen.host, listen.port, self.slot)

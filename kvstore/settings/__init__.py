@@ -13,6 +13,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable
 from dataclasses import MISSING, dataclass, field, fields
+from math import inf
 from pathlib import Path
 from typing import Any
 
@@ -72,6 +73,12 @@ def _seeds(text: str) -> tuple[Address, ...]:
 
 def _zone(text: str) -> str:
     return parse_name(text) if text else ""
+
+
+def _url(text: str) -> str:
+    if text and not re.fullmatch(r"https?://([\w.-]+|\[[0-9a-fA-F:]+\])(:\d{1,5})?(/\S*)?", text):
+        raise ValueError("an address such as http://collector:4318")
+    return text
 
 
 def _file(text: str) -> Path | None:
@@ -178,6 +185,10 @@ class NodeConfig:
     """Off from a majority of the members'."""
     drain_timeout_s: float = _setting("SECONDS", "10", "how long a stopping node finishes what it has begun",
                                       seconds(0, 3600))
+    slow_request_s: float = _setting(
+        "SECONDS", "0.25", "a request that takes so long is logged, with where its time went; or off",
+        lambda text: inf if text.lower() in ("off", "false") else seconds(0, 3600)(text))
+    otlp_endpoint: str = _setting("URL", "", "an OpenTelemetry collector that is sent spans, over OTLP/HTTP", _url)
     log_format: str = _setting("FORMAT", "auto", "auto, console or json; auto is console at a terminal",
                                one_of("auto", "console", "json"))
     log_level: str = _setting("LEVEL", "info", "debug, info, warning or error",

@@ -58,6 +58,7 @@ def test_every_option_is_an_environment_variable_too() -> None:
     for loss in ("cluster recover --accept-data-loss", "delete --prefix", "delete --all"):
         mute.remove(loss)
     assert {option.split()[0] for option in mute if option.endswith(" --file")} == {"kvstore", "put", "get", "list"}
+    mute = [option for option in mute if not option.endswith("trace --write")]  # no variable makes a look a write
     assert {option.rpartition(" ")[2] for option in mute} == {"--endpoints", "-o", "--version", "--file", *credentials}
 
 

@@ -16,6 +16,7 @@ import ctypes
 import os
 import select
 import socket
+import sys
 import weakref
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import AbstractAsyncContextManager
@@ -163,12 +164,22 @@ class Connections:
         return self._session.request(
             method,
             URL(url + target, encoded=True),
-            headers={**_PLAIN, **who, **headers},
+            headers={**_PLAIN, **who, **_current_trace(), **headers},
             ssl=self._credentials.context() if url.startswith("https:") else True,
             data=body or None,
             timeout=limits,
             allow_redirects=False,
         )
+
+
+def _current_trace() -> dict[str, str]:
+    """`traceparent` and `tracestate` of the caller's span. An application without OpenTelemetry does not import it."""
+    headers: dict[str, str] = {}
+    if "opentelemetry.trace" in sys.modules:
+        from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator  # noqa: PLC0415
+
+        TraceContextTextMapPropagator().inject(headers)
+    return headers
 
 
 def _lost(method: str, why: str) -> KvstoreError:

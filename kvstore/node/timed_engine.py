@@ -1,0 +1,48 @@
+"""The engine of a node, which tells the recorder how long its disk takes."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from pathlib import Path
+from time import monotonic
+from typing import TypeVar
+
+from kvstore.cluster.tracing.recorder import COMMIT, LOAD, Recorder, Wait, joined
+from kvstore.storage.engine import Batch, Damaged, ScanPage
+from kvstore.storage.record import ReplicaState
+from kvstore.storage.sqlite.engine import SqliteEngine
+
+T = TypeVar("T")
+
+
+class TimedEngine(SqliteEngine):
+    """Notes the three calls that requests wait for."""
+
+    def __init__(self, folder: Path, recorder: Recorder, on_failure: Callable[[BaseException], None]) -> None:
+        super().__init__(folder, on_failure=on_failure)
+        self._recorder = recorder
+        self._commit_wait: Wait | None = None
+
+    async def write(self, batch: Batch) -> None:
+        """See Engine. A batch that is held up, and tried again, is one wait."""
+        wait = self._commit_wait = self._commit_wait or self._recorder.begin(COMMIT, joined(batch.states), monotonic())
+        await super().write(batch)
+        self._recorder.end(wait, monotonic())
+        self._commit_wait = None
+
+    async def load(self, keys: Sequence[bytes]) -> dict[bytes, ReplicaState | Damaged]:
+        """See Engine."""
+        return await self._timed(keys, super().load(keys))
+
+    async def scan(
+        self, prefix: bytes, after: bytes | None, limit: int, values: bool, value_bytes_max: int
+    ) -> ScanPage:
+        """See Engine."""
+        return await self._timed((), super().scan(prefix, after, limit, values, value_bytes_max))
+
+    async def _timed(self, keys: Sequence[bytes], reading: Awaitable[T]) -> T:
+        wait = self._recorder.begin(LOAD, joined(keys), monotonic())
+        try:
+            return await reading
+        finally:
+            self._recorder.end(wait, monotonic())

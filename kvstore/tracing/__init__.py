@@ -1,0 +1,1 @@
+"""The story of one request, as people and OpenTelemetry are told it. How it is found out: cluster/tracing."""
