@@ -15,10 +15,12 @@ import msgspec
 from msgspec.structs import replace
 
 from kvstore.cluster.protocol.trace_messages import Cause, Span
-from kvstore.cluster.tracing.recorder import HERE, LONG_S, Wait
+from kvstore.cluster.tracing.recorder import FORWARD, HERE, LONG_S, Wait
 
 MOMENT_S = 0.005
 """What ends within so long may have ended in one turn of the loop, in any order."""
+GIVEN_UP_S = 0.25
+"""No primary is given up on sooner."""
 MOST = 0.8
 """Of a gap between two waits, what a third must cover to explain it."""
 
@@ -36,6 +38,9 @@ class Share(msgspec.Struct, frozen=True):
 def critical_path(waits: Sequence[Wait], key: bytes | None, from_s: float, to_s: float) -> set[Wait]:
     """Those of a node's waits that its work on the key waited for in that time."""
     own = sorted((wait for wait in waits if wait.is_for(key)), key=lambda wait: wait.ended_s)
+    if key is None:  # other requests' waits end all the time, and would hide a primary that was given up on
+        unanswered = [wait for wait in own if wait.what == FORWARD and wait.ended_s > to_s]
+        own = [wait for wait in unanswered if wait.within_s(from_s, to_s) > GIVEN_UP_S] or own
     others = [wait for wait in waits if wait.slot == HERE and not wait.is_for(key)]
     path, ended, at_s = set(), list(own), to_s
     while at_s > from_s:
@@ -54,9 +59,13 @@ def critical_path(waits: Sequence[Wait], key: bytes | None, from_s: float, to_s:
 
 def _across(own: Sequence[Wait], others: Sequence[Wait], from_s: float, to_s: float) -> list[Wait]:
     """What explains a time in which nothing of its own ended, if anything does: the disk, which had to finish with
-    others first; else what was given up on; else a disk that never got to it."""
-    suspects = [*(wait for wait in others if wait.ended_s <= to_s), *own, *others]
-    return [one for one in suspects if min(one.ended_s, to_s) - max(one.began_s, from_s) >= MOST * (to_s - from_s)][:1]
+    others first; else what was given up on; else a disk that was slow all that time."""
+    before = [[wait] for wait in others if wait.ended_s <= to_s]
+    slow_disk = [wait for wait in others if wait.within_s(from_s, to_s) > LONG_S]
+    for suspects in (*before, *([wait] for wait in own), slow_disk):
+        if sum(wait.within_s(from_s, to_s) for wait in suspects) >= MOST * (to_s - from_s):
+            return suspects
+    return []
 
 
 def _likeliest(ended: Sequence[Wait], from_s: float) -> Wait:

@@ -69,6 +69,10 @@ class Wait(msgspec.Struct, eq=False, gc=False):
         """Whether it is about that key; None stands for all."""
         return key is None or self.keys == ANY_KEY or (key in self.keys and key in self.keys.split(_BETWEEN))
 
+    def within_s(self, from_s: float, to_s: float) -> float:
+        """How much of it lies in that time."""
+        return max(0.0, min(self.ended_s, to_s) - max(self.began_s, from_s))
+
     @property
     def only_key(self) -> bytes | None:
         """Its key, where it has just one."""

@@ -79,7 +79,7 @@ class Tracer:
         stalls = {wait for wait in waits if wait.what == STALL}
         awaited = stalls | critical_path([wait for wait in waits if wait not in stalls], key, from_s, to_s)
         aside = [wait for wait in waits if key and wait.began_s >= from_s and wait not in awaited and wait.is_for(key)]
-        longest_first = sorted(awaited, key=lambda wait: max(wait.began_s, from_s) - min(wait.ended_s, to_s))
+        longest_first = sorted(awaited, key=lambda wait: -wait.within_s(from_s, to_s))
         shown = sorted([*longest_first, *aside][:WAITS_MAX], key=lambda wait: wait.began_s)
 
         async def span_of(wait: Wait) -> Span:
