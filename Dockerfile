@@ -34,7 +34,7 @@ RUN pip install -c constraints.txt locust && pip check
 FROM ${PYTHON_IMAGE} AS runtime
 # A number, so that it can be seen to be no root without a look at /etc/passwd. A new volume takes over the owner of
 # the folder that it is mounted on.
-RUN mkdir /data /secret && chown 10001:10001 /data /secret && chmod 700 /data /secret
+RUN mkdir -m 700 /data /secret /backups && chown 10001:10001 /data /secret /backups
 COPY --from=builder /opt/kvstore /opt/kvstore
 ENV PATH=/opt/kvstore/bin:${PATH} \
     PYTHONUNBUFFERED=1 \

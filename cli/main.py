@@ -42,6 +42,8 @@ COMMANDS = {
     "elect": "kvstore.cli.locking.commands",
     "import": "kvstore.cli.transfer.commands",
     "export": "kvstore.cli.transfer.commands",
+    "backup": "kvstore.cli.backups.commands",
+    "restore": "kvstore.cli.backups.commands",
     "status": "kvstore.cli.cluster",
     "top": "kvstore.cli.top.command",
     "cluster": "kvstore.cli.members.commands",

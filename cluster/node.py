@@ -74,6 +74,7 @@ from kvstore.cluster.protocol.repair_messages import (
     RepairPartition,
 )
 from kvstore.cluster.protocol.room import TOKENS_KEY
+from kvstore.cluster.protocol.snapshot_messages import SnapshotRequest
 from kvstore.cluster.protocol.stats_messages import AskStats, Figures, Stats
 from kvstore.cluster.protocol.trace_messages import Recount
 from kvstore.cluster.protocol.watch_messages import AskExpiring, Follow
@@ -87,6 +88,9 @@ from kvstore.cluster.repair.parts import Parts
 from kvstore.cluster.replica.marks import PartitionMarks
 from kvstore.cluster.replica.replica import Replica
 from kvstore.cluster.requests import FencedReadOutcome, ReadRequest
+from kvstore.cluster.snapshots.cuts import Cuts
+from kvstore.cluster.snapshots.restoring import Restoring
+from kvstore.cluster.snapshots.snapshots import Snapshots
 from kvstore.cluster.tasks import Tasks, settle, until
 from kvstore.cluster.tracing.recorder import Recorder
 from kvstore.cluster.tracing.tracer import Tracer
@@ -127,6 +131,7 @@ class ClusterNode:
         random: Random,
         tasks: Tasks,
         place: str = "",
+        folder: str | None = None,
         cache_bytes_max: int,
         clock_offset_max_s: float,
         disk_reserve_bytes: int = RESERVE_BYTES,
@@ -233,12 +238,15 @@ class ClusterNode:
             on_lost=self.register.forget,
         )
         self._heartbeats: Heartbeats = Heartbeats(parts, self.recollection, self.wall_watch)
+        self.cuts, self.snapshots = Cuts(parts, folder), Snapshots(parts)
+        self.restoring = Restoring(parts, self.locks.registers, self.page)
         self.floor_member = FloorMember(
             parts,
             {
                 "a hint": self.hints.oldest,
                 "a weak write that waits to be merged back": self.merge_back.oldest,
                 "a weak write under way": self.weak_writer.oldest,
+                "a backup under way": self.cuts.oldest,
             },
         )
         self.hints.on_added = self.merge_back.on_added = self.floor_member.note
@@ -390,7 +398,15 @@ class ClusterNode:
 
     def _handle_rare(
         self,
-        request: UnderEpoch | OnTopology | AskRunning | AskStats | Recount | Follow | AskExpiring | MovingRequest,
+        request: UnderEpoch
+        | OnTopology
+        | AskRunning
+        | AskStats
+        | Recount
+        | Follow
+        | AskExpiring
+        | SnapshotRequest
+        | MovingRequest,
         age_ms: int,
         respond: Respond,
         token: int,

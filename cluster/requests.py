@@ -170,6 +170,7 @@ class BadFence(msgspec.Struct, frozen=True, gc=False):
 
     highest: int
     """The highest that it granted; 0 where it never granted any."""
+    is_before_restore: bool = False
 
 
 class Unavailable(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=3):

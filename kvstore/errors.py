@@ -283,7 +283,7 @@ KIND_OF_CODE: dict[str, type[KvstoreError]] = {
     **dict.fromkeys(("bad-parameter", "bad-key", "bad-json", "quorum-too-small", "quorum-too-large"), BadRequest),
     **dict.fromkeys(("unauthenticated", "too-many-attempts"), NotAllowed),
     "token-exists": Exists,
-    "change-refused": ConditionFailed,
+    **dict.fromkeys(("change-refused", "restore-refused", "snapshot-gone"), ConditionFailed),
     "idempotency-key-reused": BadRequest,
     **dict.fromkeys(("slow-body", "not-yet-supported"), Unavailable),
 }

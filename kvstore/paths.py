@@ -15,6 +15,7 @@ STATS = "/v1/stats"
 PLAN, COMMIT, PROGRESS = "/v1/cluster/plan", "/v1/cluster/commit", "/v1/cluster/progress"
 ABORT, RECOVER = "/v1/cluster/abort", "/v1/cluster/recover"
 TOKENS, WHOAMI = "/v1/tokens", "/v1/whoami"
+SNAPSHOTS, RESTORE = "/v1/snapshots", "/v1/restore"
 LIVE = "/livez"
 EVENT_STREAM = "text/event-stream"
 

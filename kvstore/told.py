@@ -34,6 +34,9 @@ def lock_held(owner: str | None, permits_held: int, permits: int, retry_after_s:
 
 def refusal_of(outcome: Conflict | BadFence, done: str, condition: Condition = ALWAYS) -> errors.NotApplied:
     """Of a write, or a read under a fence. done: what was not, `read` or `written`."""
+    if isinstance(outcome, BadFence) and outcome.is_before_restore:
+        detail = f"The fence is from before the cluster was restored; nothing was {done}. Take the lock anew."
+        return errors.Fenced(detail, version=None, fence=outcome.highest)
     if isinstance(outcome, BadFence):
         highest = outcome.highest
         granted = f"has never granted it; its last was {highest}" if highest else "has never granted one"

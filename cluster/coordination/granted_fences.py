@@ -3,7 +3,7 @@
 A key refuses for good what comes under a lower fence than it has seen. So a number that was only mistyped, or made up,
 must not get to a key: it could close it to all who hold the lock in truth. What the lock has granted lately stands in
 its register. That a fence was granted is true for ever, so it is looked up once. One from long ago, which the register
-remembers no more, gets to the key, and the key decides.
+remembers no more, gets to the key, and the key decides, unless it is from before a restore.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from collections.abc import Awaitable, Callable
 from kvstore.cluster.levels import Level
 from kvstore.cluster.locks.lock_state import decode, lock_key
 from kvstore.cluster.requests import BadFence, Fence, Found, Overloaded, ReadOutcome, ReadRequest, Unavailable
+from kvstore.cluster.snapshots.entries import RESTORE_KEY, Mark
 
 REMEMBERED_MAX = 10_000
 """Fences that a node knows to have been granted: 5 MB where all names are of the longest kind. One that has fallen out
@@ -34,14 +35,24 @@ class GrantedFences:
         if fence in self._granted:
             self._granted.move_to_end(fence)
             return None
-        needed = self._majority()
-        outcome = await self._read(ReadRequest(lock_key(fence.lock), Level.STRONG, needed, timeout_s))
-        if isinstance(outcome, Found):
-            state = decode(outcome.record.value if outcome.record is not None else None)
+        if not isinstance(value := await self._value(lock_key(fence.lock), timeout_s), bytes | None):
+            return value
+        state = decode(value)
+        if fence.number not in state.recent:
+            if not isinstance(value := await self._value(RESTORE_KEY, timeout_s), bytes | None):
+                return value
+            if fence.number < (restored := Mark.decode(value).fence):
+                return BadFence(restored, is_before_restore=True)
             if not state.may_have_granted(fence.number):
                 return BadFence(state.fence)
-            self._remember(fence)
-            return None
+        self._remember(fence)
+        return None
+
+    async def _value(self, register: bytes, timeout_s: float) -> bytes | Unavailable | Overloaded | None:
+        needed = self._majority()
+        outcome = await self._read(ReadRequest(register, Level.STRONG, needed, timeout_s))
+        if isinstance(outcome, Found):
+            return outcome.record.value if outcome.record is not None else None
         if isinstance(outcome, Overloaded):
             return outcome
         reason = "too few replicas of the lock's register answer, so that nobody can say whether it granted the fence"

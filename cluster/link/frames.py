@@ -44,6 +44,7 @@ from kvstore.cluster.protocol.messages import (
     may_be_behind,
 )
 from kvstore.cluster.protocol.moving_messages import Fetched
+from kvstore.cluster.protocol.snapshot_messages import CutPage
 from kvstore.cluster.replica.replica import SCAN_VALUE_BYTES_MAX
 from kvstore.cluster.tasks import safely
 from kvstore.cluster.tracing.recorder import Recorder
@@ -128,6 +129,7 @@ _EXTRA_BYTES: dict[type, Callable[[Any], int]] = {
     Settled: _value_bytes,
     Edited: lambda edited: len(edited.told.value) if edited.told else 0,
     Scanned: lambda _: SCAN_VALUE_BYTES_MAX,
+    CutPage: lambda _: SCAN_VALUE_BYTES_MAX,
     WrongEpoch: lambda refusal: len(refusal.topology),
     UnderEpoch: lambda late: size_of(late.request),
     Fetched: lambda fetched: len(fetched.states),

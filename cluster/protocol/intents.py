@@ -22,6 +22,8 @@ ABORT_KEPT_MS = COMMIT_MS_MAX + 120_000
 """The rest is for ballots that were promised a minute before their use, and for clocks that differ."""
 VERDICT_KEPT_MS = 600_000 + 70_000
 """Ten minutes from the answer, however long that took."""
+DECISIONS = b"\0decision/"
+"""What the keys of their registers begin with."""
 DECISION_TYPE = "application/x-kvstore-decision"
 BUSY = Overloaded(0.05)
 """Another holds the key, or has come between: worth a new attempt at once."""

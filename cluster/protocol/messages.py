@@ -17,6 +17,7 @@ from kvstore.cluster.protocol.intents import TransactionStep
 from kvstore.cluster.protocol.lock_messages import LockReply, LockRequest
 from kvstore.cluster.protocol.moving_messages import MovingReply, MovingRequest
 from kvstore.cluster.protocol.repair_messages import Inventory, RaisePromise, RepairReply, RepairRequest
+from kvstore.cluster.protocol.snapshot_messages import SnapshotReply, SnapshotRequest
 from kvstore.cluster.protocol.stats_messages import AskStats, Stats
 from kvstore.cluster.protocol.trace_messages import Recount, Recounted
 from kvstore.cluster.protocol.watch_messages import AskExpiring, Expiring, Follow, Notes
@@ -330,6 +331,7 @@ Request = (
     | Recount
     | Follow
     | AskExpiring
+    | SnapshotRequest
     | RepairRequest
     | LockRequest
     | UnderEpoch
@@ -355,6 +357,7 @@ Reply = (
     | Recounted
     | Notes
     | Expiring
+    | SnapshotReply
     | RepairReply
     | LockReply
     | MovingReply

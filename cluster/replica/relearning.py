@@ -34,6 +34,8 @@ class Relearning:
         self._commits, self._trees, self._marks = states.commits, states.trees, states.marks
         self.made_whole = 0
         """How many damaged keys became sound again since the start."""
+        self.changes = 0
+        """Grows whenever rows come or go by this way."""
 
     async def restore(self, found: Mapping[bytes, Record | None], promised: int) -> int:
         """Puts in what rounds without this replica settled; the ticket of the commit that holds it.
@@ -45,6 +47,7 @@ class Relearning:
         missing = [key for key, entry in entries.items() if entry is None]
         loaded = await self._engine.load(missing) if missing else {}
         ticket = self._commits.committed
+        self.changes += 1
         for key, record in found.items():
             entry = self._states.cache.get(key) or entries[key]
             state = entry.state if entry is not None else loaded[key]
@@ -70,6 +73,7 @@ class Relearning:
         for key, state in (await self._engine.load(list(keys))).items():
             if not isinstance(state, Damaged):
                 self._loading.outdate(key)
+                self.changes += 1
                 self._states.cache.remove(key)
                 self._states.drop(key, state.record)
 

@@ -44,6 +44,8 @@ class States:
         self._marks_ticket = 0
         self.on_accepted: Callable[[bytes, Record | None, Record, int], None] = lambda *_: None
         """Told of the key, the record that was there, the new one, and its ticket; not of what is learned anew."""
+        self.keepers: list[Callable[[bytes, Record | None], None]] = []
+        """Of the snapshots that are open: each is told of a key that changes, and of the record that was there."""
 
     def write(self, key: bytes, entry: Entry | None, before: Record | None, decision: Decision) -> int:
         """Puts what was decided into memory and into the next commit; the ticket of that. The hash tree follows the
@@ -57,6 +59,8 @@ class States:
         ticket = self.commits.put(key, state)
         digest = None if entry is None else entry.digest
         if state.record is not before:
+            for keep in self.keepers:
+                keep(key, before)
             if entry is not None and state.record is not None:
                 self.on_accepted(key, before, state.record, ticket)
             was = digest if digest is not None else digest_of_record(key, before)
@@ -79,7 +83,7 @@ class States:
 
         The entries have their states already, and the ticket of the next commit, which keeps them in memory until then.
         """
-        is_usual = len(changed) >= MANY and not self.purging
+        is_usual = len(changed) >= MANY and not self.purging and not self.keepers
         if not is_usual or any(decision.displaced is not None for *_, decision in changed):
             for one in changed:
                 self.write(*one)

@@ -17,6 +17,7 @@ from kvstore.cluster.protocol.changes import SETTLE
 from kvstore.cluster.protocol.edits import Edit, Edited, Failed, Unsuitable
 from kvstore.cluster.protocol.intents import (
     BUSY,
+    DECISIONS,
     Applied,
     Attempt,
     Close,
@@ -37,7 +38,6 @@ from kvstore.cluster.protocol.messages import (
     Scanned,
     Settled,
 )
-from kvstore.cluster.protocol.room import REGISTER
 from kvstore.cluster.repair.parts import Parts
 from kvstore.cluster.requests import Conflict, NoRoom, Overloaded, Unavailable, Unknown
 from kvstore.cluster.tasks import settle, until
@@ -47,7 +47,6 @@ from kvstore.cluster.transactions.outcomes import Ended, NotYetSupported, Transa
 from kvstore.storage.keyspace import partition_of
 from kvstore.storage.record import is_intent
 
-DECISIONS = REGISTER + b"decision/"
 LOCKING_SHARE = 0.8
 """Of a request's time. Who got its last key at the last moment could only say that nobody knows."""
 ASK_S, HELD_S_MAX = 0.5, 5.0

@@ -89,19 +89,18 @@ services:
     ports: ["${LISTEN:-127.0.0.1}:${N3_PORT:-7003}:7001"]
     volumes: ["n3:/data", "n3-keys:/keys:ro"]
 
-  # After a backup that failed the container ends, and is started again.
   backup:
     <<: *kvstore
-    entrypoint: [sh, -ec, "while true; do /backup /data; sleep 1d; done"]
+    command: [backup, --to, /data, --every, 1d]
     environment:
       KVSTORE_ENDPOINTS: https://n1:7001,https://n2:7001,https://n3:7001
       KVSTORE_CA: /keys/ca.pem
       KVSTORE_TOKEN_FILE: /keys/backup.token
-      KEEP_DAYS:
+      KVSTORE_KEEP: ${KEEP_DAYS:-7}
     healthcheck:
-      test: find -L /data/latest.tar.gz -mtime -2 | grep -q .
+      test: find /data -name 'kvstore-*.kvbackup' -mtime -2 | grep -q .
       interval: 1m
-    volumes: ["backups:/data", "backup-keys:/keys:ro", "../backup:/backup:ro"]
+    volumes: ["backups:/data", "backup-keys:/keys:ro"]
 
   prometheus:
     <<: *confined

@@ -77,6 +77,15 @@ async def add(register: Register, token: Token, timeout_s: float) -> None:
     raise TooLarge("The table of tokens is full, and none was made. Revoke those not in use.", limit=TABLE_BYTES_MAX)
 
 
+async def add_missing(register: Register, others: list[Token], timeout_s: float) -> None:
+    """Adds those whose names are free. Raises RegisterError."""
+
+    def joined(table: bytes | None, _: int) -> bytes:
+        return msgspec.msgpack.encode(list({row.name: row for row in (*others, *decode(table))}.values()))
+
+    await register.change(joined, timeout_s)
+
+
 async def remove(register: Register, is_meant: Callable[[Token], bool], timeout_s: float) -> Token | None:
     """The token that is gone now; None where there was none. Raises RegisterError."""
     meant = next(filter(is_meant, decode(await register.read(timeout_s))), None)

@@ -18,6 +18,8 @@ from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.moving.admin import Admin
 from kvstore.cluster.protocol.repair_messages import PartitionRepaired
 from kvstore.cluster.requests import ListOutcome, ListRequest, ReadRequest, WriteOutcomes, WriteRequest
+from kvstore.cluster.snapshots.restoring import Restoring
+from kvstore.cluster.snapshots.snapshots import Snapshots
 from kvstore.cluster.tasks import settle
 from kvstore.cluster.transactions.outcomes import TransactionOutcome, TransactionRequest
 from kvstore.cluster.watching.events import Watcher
@@ -63,6 +65,14 @@ class Backend(Protocol):
     @property
     def admin(self) -> Admin:
         """Changes the members."""
+
+    @property
+    def snapshots(self) -> Snapshots:
+        """Raises TooFew while this node is no member."""
+
+    @property
+    def restoring(self) -> Restoring:
+        """The same."""
 
     def register(self, key: bytes) -> Register:
         """That of one of the cluster's own keys. Raises NotChanged while this node is no member."""

@@ -117,6 +117,7 @@ class Choice(msgspec.Struct, frozen=True, gc=False):
     min: int | None = None
     max: int | None = None
     all: bool = False
+    saved: bool = False
 
     def strengthened(self, majority: int) -> Choice:
         """The same at the strong level."""
@@ -202,6 +203,7 @@ def parameter_set(level: Level) -> Mapping[str, Parameters]:
         "vote": Parameters("a vote", ("timeout",), level),
         "election": Parameters("an election", ("timeout",), level),
         "locks": Parameters("a list of locks", (*page, "timeout"), level, limit=LIST_LIMIT_MAX),
+        "snapshot": Parameters("the end of a snapshot", ("saved",), level),
         "token": Parameters("a token", ("timeout",), level),
         "none": Parameters("this route", (), level),
     }
@@ -289,7 +291,7 @@ _PARSERS: dict[str, Callable[[str], Any]] = {
     "prefix": str,
     "after": str,
     "limit": lambda text: checks.limit(_whole("limit", text)),
-    **{name: partial(_switch, name) for name in ("values", "versions", "keep-ttl", "all")},
+    **{name: partial(_switch, name) for name in ("values", "versions", "keep-ttl", "all", "saved")},
     **{name: partial(_number, name) for name in ("by", "min", "max")},
     **{name: partial(_version, name) for name in ("at-least", "newer-than")},
     "idempotency": _idempotency,

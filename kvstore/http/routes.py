@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 
 from kvstore.access.rights import Right
-from kvstore.http import changes, edits, locks, node_pages, prefixes, tokens
+from kvstore.http import changes, edits, locks, node_pages, prefixes, snapshots, tokens
 from kvstore.http.access import For, Need
 from kvstore.http.answers import Answer
 from kvstore.http.batch import post_batch
@@ -38,6 +38,8 @@ from kvstore.paths import (
     PLAN,
     PROGRESS,
     RECOVER,
+    RESTORE,
+    SNAPSHOTS,
     STATS,
     TOKENS,
     TOUCH,
@@ -53,6 +55,7 @@ OF_KEYS = (KEYS, INCR, APPEND, TOUCH, GETSET)
 READ, WRITE, LOCK = (Need(right, For.NAME) for right in (Right.READ, Right.WRITE, Right.LOCK))
 READ_SOME, LOCK_SOME, ADMIN_SOME = (Need(right, For.PREFIX) for right in (Right.READ, Right.LOCK, Right.ADMIN))
 READ_KEY, ADMIN = Need(Right.READ, For.KEY), Need(Right.ADMIN, For.EVERYTHING)
+READ_ALL = Need(Right.READ, For.EVERYTHING)
 READ_WRITE, READ_WRITE_ALL = (Need(Right.WRITE, scope, Right.READ) for scope in (For.NAME, For.WHOLE_PREFIX))
 EACH, TOKEN, HEALTH, METRICS = (Need(None, scope) for scope in (For.EACH, For.NOTHING, For.HEALTH, For.METRICS))
 
@@ -103,6 +106,10 @@ def routes(service: Service, streams: Streams) -> Routes:
                 "PUT": of_name("renew-term", locks.ELECTIONS.renew, known["election"], sendable, VITAL),
                 "DELETE": of_name("resign", locks.ELECTIONS.release, known["election"], kind=VITAL),
             },
+            f"{SNAPSHOTS}/": {
+                "POST": Route(snapshots.read, READ_ALL, NODE, nothing, decode_name, sendable),
+                "DELETE": Route(snapshots.drop, READ_ALL, VITAL, known["snapshot"], decode_name, answerable),
+            },
             f"{TOKENS}/": {"DELETE": Route(tokens.revoke, ADMIN_SOME, VITAL, known["token"], decode_name, answerable)},
         },
         pages={
@@ -130,6 +137,8 @@ def routes(service: Service, streams: Streams) -> Routes:
             PROGRESS: readable(of_members(changes.progress)),
             ABORT: {"POST": of_members(changes.abort)},
             RECOVER: {"POST": of_members(changes.recover)},
+            SNAPSHOTS: {"POST": Route(snapshots.take, READ_ALL, NODE, nothing, check=unencoded)},
+            RESTORE: {"POST": Route(snapshots.restore, ADMIN, NODE, nothing, check=sendable)},
             TOKENS: {
                 **readable(Route(tokens.list_all, ADMIN_SOME, NODE, known["token"], check=answerable)),
                 "POST": Route(tokens.create, ADMIN_SOME, NODE, known["token"], check=sendable),

@@ -42,6 +42,7 @@ class Measures:
         gauge("kvstore_epoch", "Number of the topology", lambda: self._topology().epoch)
         gauge("kvstore_partitions_moving", "Of a change of members", lambda: len(self._topology().moving))
         gauge("kvstore_commits_backlog_rows", "Rows not yet durable", lambda: self._commits.backlog)
+        gauge("kvstore_backup_last_timestamp_seconds", "0: none since the start", lambda: cluster.cuts.saved_ms / 1000)
         gauge("kvstore_cached_keys", "Keys in memory", lambda: len(states.cache))
         gauge("kvstore_cached_bytes", "Estimated memory of them", lambda: states.cache.size_bytes)
         gauge("kvstore_conversations", "Rounds under way", lambda: len(cluster.context.sweeper))

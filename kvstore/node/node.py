@@ -38,6 +38,9 @@ from kvstore.cluster.requests import (
     WriteOutcomes,
     WriteRequest,
 )
+from kvstore.cluster.snapshots.asking import TooFew
+from kvstore.cluster.snapshots.restoring import Restoring
+from kvstore.cluster.snapshots.snapshots import Snapshots
 from kvstore.cluster.tasks import Tasks, settle, until
 from kvstore.cluster.tracing.recorder import Recorder
 from kvstore.cluster.transactions.outcomes import TransactionOutcome, TransactionRequest
@@ -136,6 +139,7 @@ class Node:
             random=self._random,
             tasks=self._tasks,
             place=place,
+            folder=str(config.data),
             cache_bytes_max=config.cache_bytes_max,
             clock_offset_max_s=config.clock_offset_max_s,
             disk_reserve_bytes=config.disk_reserve_bytes,
@@ -258,6 +262,21 @@ class Node:
 
     def _unavailable(self, needed: int) -> Unavailable:
         return Unavailable(needed, 0, (), self.standing.why_outside() or "")
+
+    @property
+    def snapshots(self) -> Snapshots:
+        """See Backend."""
+        return self._as_member().snapshots
+
+    @property
+    def restoring(self) -> Restoring:
+        """See Backend."""
+        return self._as_member().restoring
+
+    def _as_member(self) -> ClusterNode:
+        if not self.standing.is_serving:
+            raise TooFew("this node is no member of a cluster just now")
+        return self._cluster
 
     def register(self, key: bytes) -> Register:
         """See Backend."""

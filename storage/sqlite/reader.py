@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import sqlite3
 from collections.abc import Sequence
+from contextlib import closing
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -27,8 +28,8 @@ KEYS_PER_LOAD = (1, 8, 64)
 
 ROWS_PER_STEP = 256
 KEYS_PER_STEP = 4_096
-VALUES_PER_STEP = 16
-"""Rows that a scan fetches at a time: with values few, as each may be a megabyte."""
+HINTS_PER_STEP = 16
+"""What is fetched at a time; a hint may be a megabyte."""
 
 ROWS_WEIGHED = 1_000
 """Of a range: its number of keys is then known to about three in a hundred."""
@@ -106,11 +107,11 @@ class Reader:
         end = end_of_prefix(prefix)
         sql = schema.scan_records(values, bounded=end is not None)
         bounds = () if end is None else (end,)
-        step = VALUES_PER_STEP if values else ROWS_PER_STEP
+        step, room = ROWS_PER_STEP, value_bytes_max if values else None
         entries: list[ScanEntry] = []
         value_bytes = 0
         while True:
-            rows = await self._fetch_step(sql, (start, *bounds, step))
+            rows = await self._fetch_step(sql, (start, *bounds, step), room)
             for row in rows:
                 state, size = state_of(row), row[SIZE]
                 if isinstance(state, ReplicaState) and state.record is None:
@@ -123,13 +124,13 @@ class Reader:
                 assert state.record is not None
                 entries.append(ScanEntry(row[0], state.record, size or 0, size is None))
                 value_bytes += entries[-1].size
-            if len(rows) < step:
+            if len(rows) < step and not (rows and values and value_bytes >= value_bytes_max):
                 return ScanPage(entries, complete=True)
             start = successor(rows[-1][0])
 
-    async def _fetch_step(self, sql: str, parameters: tuple[bytes | int, ...]) -> list[Row]:
+    async def _fetch_step(self, sql: str, parameters: tuple[bytes | int, ...], room: int | None = None) -> list[Row]:
         try:
-            return await self._scans.fetch(sql, parameters)
+            return await self._scans.fetch(sql, parameters, room)
         except sqlite3.Error as error:
             start = shown(parameters[0]) if parameters else "the first"
             kind = PagesDamaged if is_malformed(error) else StorageError
@@ -190,7 +191,7 @@ class Reader:
         damaged: dict[int, str] = {}
         value_bytes = 0
         while True:
-            found = await self._fetch_step(schema.SELECT_HINTS, (after, VALUES_PER_STEP))
+            found = await self._fetch_step(schema.SELECT_HINTS, (after, HINTS_PER_STEP))
             for row in found:
                 if len(hints) >= limit or (hints and value_bytes >= value_bytes_max):
                     return HintPage(hints, complete=False, damaged=damaged)
@@ -200,7 +201,7 @@ class Reader:
                 else:
                     hints[row[0]] = hint
                     value_bytes += len(hint.record.value or b"")
-            if len(found) < VALUES_PER_STEP:
+            if len(found) < HINTS_PER_STEP:
                 return HintPage(hints, complete=True, damaged=damaged)
             after = found[-1][0]
 
@@ -235,28 +236,38 @@ class _Connection:
         """Raises FolderUnusable or sqlite3.Error."""
         await self._thread.do(self._open)
 
-    async def fetch(self, sql: str, parameters: Sequence[Any] = ()) -> list[Row]:
-        """All rows of a query, which is finished even if the caller is cancelled. Raises sqlite3.Error."""
+    async def fetch(self, sql: str, parameters: Sequence[Any] = (), room: int | None = None) -> list[Row]:
+        """All rows of a query, which is finished even if the caller is cancelled. Raises sqlite3.Error.
+
+        room: of a scan, the bytes of values beyond which no further row is fetched.
+        """
         if self._is_closed:
             raise sqlite3.ProgrammingError("the connection is closed")
-        return await self._thread.do(partial(self._fetch, sql, parameters))
+        return await self._thread.do(partial(self._fetch, sql, parameters, room))
 
     async def close(self) -> None:
         """Behind all queries that were asked for. Idempotent."""
         if not self._is_closed:
             self._is_closed = True
-            closing = self._thread.do(self._close)
+            closed = self._thread.do(self._close)
             self._thread.end()
-            await closing
+            await closed
 
     def _open(self) -> None:
         self._connection = sqlite3.connect(_read_only(self._database), uri=True, isolation_level=None)
         self._connection.text_factory = text_of
         apply_settings(self._connection, (*schema.READER_SETTINGS, schema.cache_setting(self._cache_bytes)))
 
-    def _fetch(self, sql: str, parameters: Sequence[Any] = ()) -> list[Row]:
+    def _fetch(self, sql: str, parameters: Sequence[Any] = (), room: int | None = None) -> list[Row]:
         assert self._connection is not None, "opened first, closed last"
-        return self._connection.execute(sql, parameters).fetchall()
+        if room is None:
+            return self._connection.execute(sql, parameters).fetchall()
+        rows = []
+        with closing(self._connection.execute(sql, parameters)) as cursor:
+            while room >= 0 and (row := cursor.fetchone()) is not None:
+                rows.append(row)
+                room -= row[SIZE] or 0
+        return rows
 
     def _close(self) -> None:
         if self._connection is not None:

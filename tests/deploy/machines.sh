@@ -21,9 +21,10 @@ systemctl() {
 
 run_unit() (
   unit=$(sed -E "s#/(etc|var)/#$PWD&#g; s#%d#$PWD/etc/kvstore#g
-    s#/opt/kvstore/bin/kvstore-#$deploy/#; s#/opt/kvstore/bin/##" "$deploy/systemd/$1.service")
+    s#/opt/kvstore/bin/##" "$deploy/systemd/$1.service")
   setting() { sed -n "s/^$1=//p" <<<"$unit"; }
   mkdir -p "var/lib/$(setting StateDirectory)"
   unset "${!KVSTORE_@}"
-  exec env $(setting Environment) $(cat "$(setting EnvironmentFile)") $(setting ExecStart)
+  export $(setting Environment) $(cat "$(setting EnvironmentFile)")
+  eval "exec $(setting ExecStart)"
 )

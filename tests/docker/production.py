@@ -152,7 +152,7 @@ def test_a_backup_fills_a_new_cluster(shell: Shell) -> None:
     shell(HEALTHY)
 
     assert shell.follow(RESTORE).endswith("hello")
-    assert shell.exit_code("kvstore --token-file $KEYS/app.token get app/greeting") == 7
+    assert shell("kvstore --token-file $KEYS/app.token get app/greeting") == "hello"
 
 
 def overheard(shell: Shell) -> set[str]:

@@ -34,6 +34,7 @@ from kvstore.cluster.requests import (
     WriteRequest,
     Written,
 )
+from kvstore.cluster.snapshots.asking import TooFew
 from kvstore.cluster.transactions.outcomes import Ended, NotYetSupported, TransactionOutcome, TransactionRequest
 from kvstore.cluster.watching.events import Blind, Watcher
 from kvstore.cluster.watching.watches import Watch
@@ -136,6 +137,12 @@ class HonestBackend:
         self._count += 1
         self.records[request.key] = record
         return Written(ballot, len(names), names)
+
+    @property
+    def snapshots(self) -> None:
+        raise TooFew("there are no replicas")
+
+    restoring = snapshots
 
     def begin_read(self, request: ReadRequest, on_outcome: Callable[[ReadOutcome], None]) -> None:
         self._begin(self.read(request), on_outcome)

@@ -48,6 +48,8 @@ def needed(method: str, path: str) -> str | None:
     for_all = ("/", "*", "/openapi.json", "/livez", "/readyz", "/metrics")
     if path in (*for_all, "/v1/cluster", "/v1/stats", "/v1/whoami", "/v1/batch"):
         return None
+    if path.startswith("/v1/snapshots"):
+        return "read:"
     if path == "/v1/txn":
         return None
     if path.startswith(("/v1/incr", "/v1/getset")) or (method, path) == ("DELETE", "/v1/kv"):
@@ -66,7 +68,7 @@ async def test_every_route_asks_for_its_right(closed: Node, monkeypatch: pytest.
     neighbour = await make(closed, *(f"{right}:{prefix}" for right in RIGHTS for prefix in ("ap", "apple", "app/x/y")))
     of_others = await make(closed, *(f"{right}:{prefix}" for right in RIGHTS for prefix in ("ap", "apple")))
     all_but = {right: await make(closed, *set(RIGHTS) - {right}) for right in RIGHTS}
-    only = {grant: await make(closed, grant) for grant in ("admin:", *(f"{right}:app" for right in RIGHTS))}
+    only = {grant: await make(closed, grant) for grant in ("admin:", "read:", *(f"{right}:app" for right in RIGHTS))}
     only |= {None: await make(closed), "write:app read:app": await make(closed, "write:app", "read:app")}
     for method, pattern, route in served(closed):
         path, grant = pattern.replace("%zz", "app/x") + queries.get(pattern, ""), needed(method, pattern)

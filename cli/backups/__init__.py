@@ -1,0 +1,1 @@
+"""`kvstore backup` and `kvstore restore`."""

@@ -1,0 +1,49 @@
+"""Checks a chain of backups, and sends it to the nodes."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+
+from kvstore.backup.chain import chain_of, entries_of
+from kvstore.backup.over_http import restore
+from kvstore.cli import ending
+from kvstore.cli.backups.files import checking, described, failures_told
+from kvstore.cli.options import Choices
+from kvstore.cli.output import note, show_fields
+from kvstore.cli.progress import Progress
+from kvstore.client.over_http.nodes import Nodes
+from kvstore.cluster.snapshots.entries import Entry
+from kvstore.errors import KvstoreError
+
+UNFINISHED = "the cluster has only a part of the backup: run the same command again before applications use it"
+
+
+def restore_from(choices: Choices, files: Sequence[Path]) -> None:
+    """Raises CommandFailed, KvstoreError."""
+    keys = 0
+
+    def on_written(entries: Sequence[Entry]) -> None:
+        nonlocal keys
+        ending.know(UNFINISHED)
+        keys += sum(entry.is_value for entry in entries)
+        progress.show(f"restore: {keys:,} of {total:,} keys", keys, total)
+
+    async def send() -> None:
+        async with Nodes(choices.endpoints, choices.credentials) as nodes:
+            await restore(nodes, chain, on_written)
+
+    with failures_told(), Progress() as progress:
+        chain = chain_of(files)
+        for backup in chain:
+            backup.check(checking(progress, backup.path))
+        total = chain[0].tail.keys if len(chain) == 1 else sum(entry.is_value for entry in entries_of(chain))
+        try:
+            ending.run(send())
+        except KvstoreError:
+            if ending.known_of_the_change():
+                note(f"kvstore: {UNFINISHED}")
+            raise
+    ending.know("the backup is restored")
+    moment = described(chain[-1])["moment"]
+    show_fields({"files": [str(one.path) for one in chain], "moment": moment, "keys": keys}, choices.output)

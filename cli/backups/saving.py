@@ -1,0 +1,97 @@
+"""Makes a backup: into a file, into a folder that rotates, or again and again."""
+
+from __future__ import annotations
+
+import os
+import sys
+import time
+from collections.abc import Callable, Sequence
+from pathlib import Path
+
+from kvstore.backup import rotation
+from kvstore.backup.chain import LENGTH_MAX, backups_among, chain_of, differences, entries_of
+from kvstore.backup.file import Backup, BackupError, Head, Writer
+from kvstore.backup.over_http import Reading
+from kvstore.cli import ending
+from kvstore.cli.backups.files import checking, described, failures_told
+from kvstore.cli.errors import CommandFailed
+from kvstore.cli.options import Choices
+from kvstore.cli.output import note, show_fields
+from kvstore.cli.progress import Progress
+from kvstore.client.over_http.nodes import Nodes
+from kvstore.cluster.clock import SystemClock
+from kvstore.errors import KvstoreError
+
+ATTEMPTS, RETRY_S = 5, 60.0
+
+
+def into_file(choices: Choices, path: Path, since: Path | None) -> None:
+    """Raises CommandFailed, KvstoreError."""
+    show_fields(described(_save(choices, lambda _: path, since)), choices.output)
+
+
+def into_folder(choices: Choices, folder: Path, keep: int, since: Path | None) -> None:
+    """Raises the same, and has removed nothing then."""
+    with failures_told(), rotation.alone_in(folder):
+        backup = _save(choices, lambda moment_ms: folder / rotation.name_of(moment_ms), since)
+        gone = rotation.rotate(folder, backup, keep)
+    show_fields({**described(backup), "removed": [path.name for path in gone]}, choices.output)
+
+
+def repeat(make: Callable[[], None], folder: Path, every_s: float) -> None:
+    """Counts from the folder's newest, or restarts would push all older ones out."""
+    while True:
+        for newest in backups_among(folder.glob(rotation.PATTERN))[-1:]:
+            age_s = max(0, SystemClock().wall_ms() - newest.head.moment_ms) / 1000
+            time.sleep(max(0, every_s - age_s))
+        try:
+            make()
+            sys.stdout.flush()
+        except (CommandFailed, KvstoreError) as error:
+            note(f"kvstore: no backup was made, and it will be tried again: {error}")
+            time.sleep(min(every_s, RETRY_S))
+
+
+def _save(choices: Choices, path_at: Callable[[int], Path], since: Path | None) -> Backup:
+    async def save(chain: Sequence[Backup]) -> Backup:
+        async with Nodes(choices.endpoints, choices.credentials) as nodes:
+            for _ in range(ATTEMPTS - 1):
+                try:
+                    return await _write(nodes, path_at, chain, progress)
+                except KvstoreError as error:
+                    if error.code != "snapshot-gone":
+                        raise
+                    progress.say("members have restarted or changed; beginning anew, at a later moment")
+            return await _write(nodes, path_at, chain, progress)
+
+    with failures_told(), Progress() as progress:
+        return ending.run(save(chain_of([since]) if since else []))
+
+
+async def _write(nodes: Nodes, path_at: Callable[[int], Path], chain: Sequence[Backup], progress: Progress) -> Backup:
+    def show(share: float) -> None:
+        progress.show(f"backup: {share:.0%}, {writer.tail.keys:,} keys", share, 1)
+
+    async with Reading(nodes) as reading:
+        snapshot, path = reading.snapshot, path_at(reading.snapshot.moment_ms)
+        base = _base(chain, path, snapshot.cluster_id)
+        with Writer(path, Head(snapshot.name, snapshot.moment_ms, snapshot.cluster_id, *base)) as writer:
+            async for entry in differences(entries_of(chain), reading.entries(show)):
+                writer.add(entry)
+            writer.tail.lacks = tuple(sorted(reading.lacks))
+            backup = writer.finish(checking(progress, path))
+        reading.is_saved = True
+    return backup
+
+
+def _base(chain: Sequence[Backup], path: Path, cluster_id: str) -> tuple[str, bytes]:
+    """See Head."""
+    if not chain:
+        return "", b""
+    if path.exists() and any(path.samefile(one.path) for one in chain):
+        raise BackupError(f"{path} would replace what it builds on, and nothing was written; take another name")
+    if chain[-1].head.cluster_id != cluster_id:
+        raise BackupError(f"{chain[-1].path} is of another cluster, and nothing was written; leave --since out")
+    if len(chain) >= LENGTH_MAX:
+        raise BackupError(f"{LENGTH_MAX} backups build on each other, and nothing was written; leave --since out")
+    return chain[-1].head.name, os.fsencode(chain[-1].path.resolve())

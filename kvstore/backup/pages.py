@@ -1,0 +1,52 @@
+"""A snapshot as it travels, and what its reader makes of transactions that were under way. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+
+from msgspec import Struct
+
+from kvstore.cluster.protocol.intents import DECISIONS, Verdict, decision_of, intent_of
+from kvstore.cluster.snapshots.entries import Entry
+from kvstore.storage.record import INTENT_TYPE
+
+
+class Page(Struct, frozen=True):
+    """Entries in the order of their keys."""
+
+    entries: list[Entry]
+    next: bytes | None
+    """Behind which key to go on; None after the last."""
+    values: int
+    """How many of Snapshot.values it has passed."""
+    lacks: list[str]
+    """What was left out, in words."""
+
+
+class Settling:
+    """Ends each intent as its register says. Registers come first, and each is read once: asked again, other replicas
+    might tell otherwise of a verdict that was on its way, and half a transaction would be saved."""
+
+    def __init__(self, moment_ms: int) -> None:
+        self._moment_ms = moment_ms
+        self._verdicts: dict[bytes, Verdict | None] = {}
+
+    def settled(self, entries: Iterable[Entry]) -> Iterator[Entry]:
+        """What is left of them, without what had expired."""
+        for found in entries:
+            if found.key.startswith(DECISIONS):
+                self._verdicts[found.key] = decision_of(found.under(found.version)).verdict
+                continue
+            entry = self._ended(found) if found.content_type == INTENT_TYPE else found
+            if 0 < entry.expires_at_ms <= self._moment_ms:
+                entry = Entry(entry.key, entry.version, fences=entry.fences)
+            if not entry.is_nothing:
+                yield entry
+
+    def _ended(self, entry: Entry) -> Entry:
+        intent = intent_of(entry.under(entry.version))
+        assert intent is not None
+        verdict = self._verdicts.get(intent.attempt.register)
+        is_committed = verdict is not None and verdict.version_of(intent.attempt, entry.key) == intent.version
+        record = intent.after if is_committed and intent.after is not None else intent.before
+        return Entry.of(entry.key, record.bearing(entry.fences))

@@ -1,0 +1,122 @@
+"""/v1/snapshots and /v1/restore: what `kvstore backup` and `kvstore restore` ask."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Annotated
+
+from msgspec import Meta, MsgspecError, Struct
+
+from kvstore import checks
+from kvstore.access import tokens
+from kvstore.access.rights import Right
+from kvstore.backup.pages import Page
+from kvstore.cluster.locks.register import RegisterError
+from kvstore.cluster.protocol.intents import DECISIONS, decision_of
+from kvstore.cluster.protocol.messages import KEY_BYTES_MAX
+from kvstore.cluster.protocol.room import REGISTER, TOKENS_KEY
+from kvstore.cluster.snapshots.asking import Refusal, TooFew
+from kvstore.cluster.snapshots.entries import RESTORE_KEY, Entry
+from kvstore.cluster.snapshots.restoring import LOCKS, STEP_S, VOTES, Part
+from kvstore.cluster.snapshots.snapshots import Gone
+from kvstore.http.answers import Answer, Problem, json_answer
+from kvstore.http.bodies import decode_json, decode_strictly
+from kvstore.http.dispatch import Visit
+from kvstore.limits import BATCH_BYTES_MAX
+from kvstore.storage.record import Record
+
+PLACE_BYTES_MAX = 4 * KEY_BYTES_MAX
+REGISTERS = ((Right.LOCK, "locks and votes", (LOCKS, VOTES, RESTORE_KEY)), (Right.ADMIN, "tokens", (TOKENS_KEY,)))
+"""Those that are worth keeping, and who may see them."""
+
+
+class _Place(Struct, forbid_unknown_fields=True):
+    after: Annotated[bytes, Meta(max_length=KEY_BYTES_MAX)] = b""
+
+
+async def take(visit: Visit) -> Answer:
+    """POST /v1/snapshots."""
+    await visit.read(PLACE_BYTES_MAX)
+    with _reading():
+        return json_answer(await visit.service.backend.snapshots.take(), 201)
+
+
+async def read(visit: Visit) -> Answer:
+    """POST of one: its next page."""
+    place = await visit.read_json(PLACE_BYTES_MAX, lambda body: decode_strictly(body, _Place))
+    visit.has_waited = True
+    with _reading():
+        page, absent = await visit.service.backend.snapshots.page(visit.name, place.after)
+    lacks = [f"weak writes that only {name} had, which did not take part" for name in absent]
+    shown: tuple[bytes, ...] = ()
+    for right, what, prefixes in REGISTERS:
+        if visit.caller.rights.allow(right, b""):
+            shown += prefixes
+        elif any(key.startswith(prefixes) for key in page.records):
+            lacks.append(f"{what}, for which its token needs `--allow {right}`")
+    entries = [Entry.of(key, record) for key, record in page.records.items() if _is_shown(key, record, shown)]
+    return json_answer(Page(entries, page.last, sum(one.value is not None for one in page.records.values()), lacks))
+
+
+def _is_shown(key: bytes, record: Record, registers: tuple[bytes, ...]) -> bool:
+    if not key.startswith(REGISTER):
+        return record.value is not None or record.fences is not None
+    return decision_of(record).is_needed if key.startswith(DECISIONS) else key.startswith(registers)
+
+
+async def drop(visit: Visit) -> Answer:
+    """DELETE."""
+    await visit.read(0)
+    with _reading():
+        visit.service.backend.snapshots.drop(visit.name, is_saved=visit.choice.saved)
+    return json_answer({})
+
+
+@contextmanager
+def _reading() -> Iterator[None]:
+    try:
+        yield
+    except Gone as why:
+        raise Problem("snapshot-gone", f"Too few members have that snapshot ({why}). Take a new one.") from None
+    except TooFew as why:
+        detail = f"A snapshot needs a majority of every key's replicas ({why}). Try again when they are back."
+        raise Problem("quorum-unavailable", detail) from None
+
+
+async def restore(visit: Visit) -> Answer:
+    """POST /v1/restore."""
+    backend, limit = visit.service.backend, visit.service.value_bytes_max
+    part = await visit.read_json(BATCH_BYTES_MAX + limit, lambda body: decode_json(body, Part))
+    rows = _check(part, limit)
+    visit.deeds, visit.has_waited = [{"restored": len(part.entries)}], True
+    try:
+        await backend.restoring.take(part)
+        if rows:
+            await tokens.add_missing(backend.register(TOKENS_KEY), rows, STEP_S)
+    except (TooFew, RegisterError) as why:
+        detail = f"The restore can't go on: {why if isinstance(why, TooFew) else 'too few members answer'}."
+        if part.entries or part.is_last:
+            raise Problem("outcome-unknown", f"{detail} To repeat it is safe.", outcome="unknown") from None
+        raise Problem("quorum-unavailable", f"{detail} No key was written.") from None
+    except Refusal as why:
+        raise Problem("restore-refused", f"{why}. Nothing was changed.") from None
+    return json_answer({})
+
+
+def _check(part: Part, value_bytes_max: int) -> list[tokens.Token]:
+    """Raises KvstoreError for what no application could have written here; the tokens in it."""
+    largest = max([part.value_bytes, *(len(one.value or b"") for one in part.entries if one.is_value)])
+    if largest > value_bytes_max:
+        detail = f"The backup has a value of {largest:,} bytes, and nothing was changed. Raise --value-bytes-max."
+        raise Problem("too-large", detail, limit=value_bytes_max)
+    for entry in part.entries:
+        checks.key(entry.key.removeprefix(REGISTER))
+        for name in entry.fences or ():
+            checks.lock_name(name.encode())
+    for kind in {one.content_type for one in part.entries if one.content_type or one.is_value}:
+        checks.content_type(kind)
+    try:
+        return tokens.decode(next((one.value for one in part.entries if one.key == TOKENS_KEY), None))
+    except MsgspecError as error:
+        raise checks.bad("entries", f"the table of tokens is none: {error}") from None

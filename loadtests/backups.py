@@ -1,0 +1,68 @@
+"""A backup under load, and its restore: `python -m loadtests.backups [--keys N] [--rate N]`.
+
+Three nodes are backed up and five restored. Exit code 1 if a request failed or a key differs.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import sys
+import tempfile
+import time
+from collections import Counter
+from itertools import zip_longest
+
+import aiohttp
+import click
+
+from kvstore import Put, connect
+from loadtests.cluster import fresh_cluster
+from loadtests.moves import BATCH, Load, kvstore
+
+
+async def timed(url: str, *words: str) -> None:
+    """Runs the command, and prints what it took."""
+    began_s = time.monotonic()
+    told = await kvstore(url, *words)
+    print(f"{time.monotonic() - began_s:6.1f} s  kvstore {' '.join(words)}: {told}", flush=True)
+
+
+async def back_up(urls: list[str], file: str, rate: int) -> list[str]:
+    """The errors that applications saw meanwhile."""
+    async with aiohttp.ClientSession() as session, asyncio.TaskGroup() as beside:
+        load = Load(session, urls)
+        running = beside.create_task(load.run(rate))
+        quiet_ms = await load.quiet_p99_ms()
+        await timed(urls[0], "backup", file)
+        print(f"p99 before : meanwhile {quiet_ms:.0f} : {load.p99_ms():.0f} ms; {len(load.errors)} errors")
+        running.cancel()
+    await timed(urls[0], "backup", "check", file)
+    return load.errors
+
+
+def fill(urls: list[str], keys: int) -> None:
+    """Writes so many keys, each with 255 bytes of its own."""
+    with connect(urls, timeout=60) as client:
+        for first in range(0, keys, BATCH):
+            numbers = range(first, min(first + BATCH, keys))
+            client.batch([Put(f"kept/{one:08}", random.randbytes(255)) for one in numbers])
+
+
+@click.command(help=__doc__)
+@click.option("--keys", default=100_000, show_default=True)
+@click.option("--rate", default=400, show_default=True, help="Requests a second during the backup.")
+def main(keys: int, rate: int) -> None:
+    with tempfile.TemporaryDirectory() as folder, fresh_cluster() as old:
+        urls, file = list(old.urls.values()), f"{folder}/backup"
+        fill(urls, keys)
+        errors = asyncio.run(back_up(urls, file, rate))
+        with fresh_cluster(5) as new, connect(urls, timeout=60) as was, connect(new.urls["n5"], timeout=60) as now:
+            asyncio.run(timed(new.urls["n1"], "restore", file))
+            same = Counter(one == other for one, other in zip_longest(was.items("kept/"), now.items("kept/")))
+    print(f"{same[True]:,} keys are equal, {same[False]:,} differ", *errors[:5], sep="\n")
+    sys.exit(bool(errors) or same != Counter({True: keys}))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,44 @@
+"""The first format of backups, and what nodes say and keep for them: later versions must read it."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from kvstore.backup.file import Backup, Damaged, Head, Tail
+from kvstore.cluster.link.frames import Replies, Requests, decode_replies, decode_requests
+from kvstore.cluster.protocol.snapshot_messages import CutPage, DropCut, Noted, Pause, ReadCut, Resume
+from kvstore.cluster.snapshots.entries import RESTORE_KEY, Entry, Mark
+from kvstore.storage.record import Record
+
+SAMPLE = Path(__file__).with_name("format-1.kvbackup")
+HEAD = Head("name", 1, "cluster", "base", b"base.kvbackup")
+ENTRIES = [Entry(b"gone"), Entry(b"key", 2, b"value", "text/plain", 3, {"lock": 4})]
+REQUESTS = Requests(7, 8, 9, [*enumerate([Pause("s", 1), Resume("s"), ReadCut("s", 1, b"k"), DropCut("s", True)])])
+REPLIES = Replies(7, [*enumerate([Noted(1), CutPage({b"k": Record(2, 1, False, b"v")}, b"l")])])
+
+
+def test_a_backup_is_read_as_it_was_written() -> None:
+    backup = Backup(SAMPLE)
+    mark, *entries = backup.entries()
+    assert (backup.head, entries, backup.tail) == (HEAD, ENTRIES, Tail(1, 1, 2, 5, 5))
+    assert (mark.key, Mark.decode(mark.value)) == (RESTORE_KEY, Mark("older", 5, 6, False))
+
+
+def test_no_byte_can_change_or_be_lost_or_added_unnoticed(tmp_path: Path) -> None:
+    whole, file = SAMPLE.read_bytes(), tmp_path / "damaged"
+    flipped = [whole[:at] + bytes([byte ^ 1 << at % 8]) + whole[at + 1 :] for at, byte in enumerate(whole)]
+    for damaged in (*flipped, *(whole[:end] for end in range(len(whole))), whole + b"\n"):
+        file.write_bytes(damaged)
+        with pytest.raises(Damaged):
+            list(Backup(file).entries())
+        file.unlink()
+
+
+def test_messages_are_read_as_they_were_written() -> None:
+    assert (
+        decode_requests(bytes.fromhex("950708099492009346a1730192019247a17392029448a17301c4016b92039349a173c3c400"))
+        == REQUESTS
+    )
+    assert decode_replies(bytes.fromhex("94079292009246019201934781c4016b970201c2c40176a000c0c4016c0000")) == REPLIES
