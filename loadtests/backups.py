@@ -59,7 +59,8 @@ def main(keys: int, rate: int) -> None:
         errors = asyncio.run(back_up(urls, file, rate))
         with fresh_cluster(5) as new, connect(urls, timeout=60) as was, connect(new.urls["n5"], timeout=60) as now:
             asyncio.run(timed(new.urls["n1"], "restore", file))
-            same = Counter(one == other for one, other in zip_longest(was.items("kept/"), now.items("kept/")))
+            sides = [((one.key, one.value) for one in side.list("kept/", values=True)) for side in (was, now)]
+            same = Counter(one == other for one, other in zip_longest(*sides))
     print(f"{same[True]:,} keys are equal, {same[False]:,} differ", *errors[:5], sep="\n")
     sys.exit(bool(errors) or same != Counter({True: keys}))
 

@@ -12,11 +12,14 @@ from typing import Any
 from msgspec import Struct
 
 from kvstore.cluster.membership.topology import Topology
+from kvstore.cluster.protocol.acceptor import newest
 from kvstore.cluster.protocol.messages import INSPECTING_PROTOCOL, Unfit
+from kvstore.cluster.protocol.reader import shared_ballot
 from kvstore.cluster.protocol.snapshot_messages import CutPage, DropCut, Pause, ReadCut, Resume, SnapshotRequest
 from kvstore.cluster.repair.parts import Parts
 from kvstore.cluster.snapshots.asking import Answers, Refusal, TooFew, ask_all
 from kvstore.cluster.snapshots.cuts import GONE, PAUSE_S_MAX
+from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record
 
 PAUSED_STRAGGLERS_S, STRAGGLERS_S = 0.25, 2.0
@@ -60,22 +63,13 @@ class Snapshots:
         return Snapshot(name, moment_ms, topology.cluster_id, max(one.values for one in resumed.values()))
 
     async def page(self, name: str, after: bytes) -> tuple[CutPage, tuple[str, ...]]:
-        """The records behind that key, in order, and the members that had no say in them. Raises Refusal.
-
-        Of each key the newest that any replica had: what a proposer would have finished after that power failure.
-        """
+        """The records behind that key, in order, and the members that had no say in them. Raises Refusal."""
         topology = self._topology()
         pages: dict[int, CutPage] = await self._ask(topology, self._able(), ReadCut(name, topology.epoch, after))
         last = min((page.last for page in pages.values() if page.last is not None), default=None)
-        newest: dict[bytes, Record] = {}
-        for slot, page in pages.items():
-            for key, record in page.records.items():
-                if last is not None and key > last:
-                    break
-                if (other := newest.get(key)) != record and slot in topology.replicas_of(key):
-                    older, newer = (record, other) if other and other.ballot > record.ballot else (other, record)
-                    newest[key] = newer.bearing(older.fences) if older else newer
-        return CutPage(dict(sorted(newest.items())), last), topology.names(sorted(topology.by_slot.keys() - pages))
+        keys = sorted({key for page in pages.values() for key in page.records if last is None or key <= last})
+        records = {key: record for key in keys if (record := _record_of(key, pages, topology)) is not None}
+        return CutPage(records, last), topology.names(sorted(topology.by_slot.keys() - pages))
 
     def drop(self, name: str, *, is_saved: bool) -> None:
         """Who does not hear of it drops his cut once nobody has read it for a while."""
@@ -114,6 +108,21 @@ class Snapshots:
             return answer.reason
         is_older = self._context.roster.protocols.get(slot, INSPECTING_PROTOCOL) < INSPECTING_PROTOCOL
         return "it runs an older version" if is_older else "it does not answer"
+
+
+def _record_of(key: bytes, pages: dict[int, CutPage], topology: Topology) -> Record | None:
+    """As a strong read decides: that of a majority, else the newest. A weak write counts wherever it is."""
+    held = {slot: pages[slot].records.get(key) for slot in topology.replicas_of(key) if slot in pages}
+    copies = list(held.values())
+    if copies.count(copies[0]) == len(copies):
+        return copies[0]
+    ballots = {slot: record.ballot if record else NONE for slot, record in held.items()}
+    shared, records = shared_ballot(ballots, topology.majority, topology.votes_of(key)), list(filter(None, copies))
+    chosen = newest([one for one in records if shared in (None, one.ballot)])
+    chosen = newest([one for one in records if one.weak and (not chosen or one.origin > chosen.origin)]) or chosen
+    for one in records:
+        chosen = chosen and chosen.bearing(one.fences)
+    return chosen
 
 
 def _are_majorities(topology: Topology, slots: Iterable[int]) -> bool:

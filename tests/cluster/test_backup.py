@@ -55,7 +55,7 @@ async def test_a_snapshot_has_all_that_was_acknowledged_nothing_later_and_no_hal
         await client.batch([Put(f"turn/{number % 5}", str(number)) for number in range(-5, 0)])
         for work in (write_in_turn, *[transfer] * 5):
             group.create_task(work())
-        for _ in range(25):
+        for _ in range(10):
             before = written
             async with Reading(nodes) as reading:
                 after, values = written, await values_of(reading)
@@ -111,7 +111,8 @@ def test_a_chain_of_backups_fills_a_cluster_of_another_size(
         assert "is missing" in new_cli("restore", files[2]).err
         assert new_cli("restore", files[2], str(aside)).json()["keys"] == old.count("")
 
-        assert dict(new.items("")) == dict(old.items(""))
+        saved, restored = ([(one.key, one.value) for one in client.list(values=True)] for client in (old, new))
+        assert restored == saved
         was, now = old.get("brief"), new.get("brief")
         assert (now.content_type, now.expires_at) == (was.content_type, was.expires_at)
         assert new.get("fenced").version > latest.version

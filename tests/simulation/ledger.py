@@ -39,10 +39,20 @@ class Deal:
 
 
 @dataclass
+class Saved:
+    """A backup, whose moment lies between these two."""
+
+    values: dict[bytes, bytes | None]
+    start: float
+    end: float
+
+
+@dataclass
 class Ledger:
     """All of a run."""
 
     deals: list[Deal] = field(default_factory=list)
+    backups: list[Saved] = field(default_factory=list)
 
     def judge(self, operations: Sequence[Operation]) -> None:
         """Raises Violation."""
@@ -50,8 +60,26 @@ class Ledger:
         for deal in applied:
             if deal.edits == SNAPSHOT:
                 self._judge_snapshot(deal)
+        for backup in self.backups:
+            self._judge_backup(backup)
         if applied:
             _have_one_order([*_spans_of_deals(applied), *_spans_of_operations(operations)])
+
+    def _judge_backup(self, backup: Saved) -> None:
+        """There is a moment at which all that it has was sent, and nothing that it lacks was acknowledged."""
+        earliest, latest, due = backup.start, backup.end, dict.fromkeys(ACCOUNTS, 0)
+        for deal in self.deals:
+            log, last = deal.edits[-1]
+            if not isinstance(last.action, Append):
+                continue
+            if last.action.value in (backup.values.get(log) or b""):
+                earliest = max(earliest, deal.start)
+                for account, edit in deal.edits[:-1]:
+                    due[account] += int(edit.action.by)
+            elif isinstance(deal.answer, Applied):
+                latest = min(latest, deal.end)
+        if earliest > latest or due != {key: int(backup.values.get(key) or 0) for key in ACCOUNTS}:
+            raise Violation(f"a backup is of no one moment ({earliest:.4f} to {latest:.4f}, due {due}): {backup}")
 
     def _judge_snapshot(self, snapshot: Deal) -> None:
         """The logs have each line once, where its writer was told; the accounts have just the transfers of those."""

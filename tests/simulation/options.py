@@ -48,6 +48,8 @@ class Options:
     voters: int = 0
     transactors: int = 0
     """So many more clients use edits and transactions; where there are any, every other holder of locks does."""
+    backups: float = 0.0
+    """Share of what transactors do."""
     repeated: float = 0.0
     """Share of their requests that have a name, and may be sent again to any node."""
 
@@ -148,6 +150,7 @@ def draw(seed: int) -> Options:
         transactors=random.randint(2, 4),
         repeated=random.choice((0.0, 0.3, 0.8)),
         sweep_every_s=random.choice((2.0, 10.0)),
+        backups=random.choice((0.0, 0.1)),
         move_bytes_per_s=options.move_bytes_per_s * 40,  # each decision is a row
     )
 

@@ -4,18 +4,24 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Any
 
 from msgspec.structs import replace
 
+from kvstore.backup.pages import Settling
 from kvstore.cluster.levels import Level, majority
+from kvstore.cluster.node import ClusterNode
 from kvstore.cluster.protocol.edits import Add, Append, Edit, Edited, Failed, Get, Set
 from kvstore.cluster.protocol.intents import Applied
 from kvstore.cluster.requests import ALWAYS, Condition, ConditionKind, Found, ReadRequest, Unavailable, Unknown, Written
+from kvstore.cluster.snapshots.asking import Refusal
+from kvstore.cluster.snapshots.entries import Entry
+from kvstore.cluster.snapshots.snapshots import ANSWER_S, Snapshot
 from kvstore.cluster.transactions.outcomes import Ended, NameReused, NotYetSupported, Once, TransactionRequest
 from tests.simulation.clients import BURST_MAX, Client, Holder, text_of
 from tests.simulation.journal import Operation, Violation
-from tests.simulation.ledger import ACCOUNTS, LOGS, OVERDRAFT, SNAPSHOT, Deal
+from tests.simulation.ledger import ACCOUNTS, LOGS, OVERDRAFT, SNAPSHOT, Deal, Saved
 from tests.simulation.machine import BROKEN, Broken
 
 Edits = Sequence[tuple[bytes, Edit]]
@@ -27,7 +33,9 @@ class Transactor(Client):
     """Does what any client does, but its strong writes are edits; and what takes several keys."""
 
     async def once(self, kind: str, process: str) -> None:
-        if self.random.random() < 0.3:
+        if self.options.backups and self.random.random() < self.options.backups:
+            await self.back_up()
+        elif self.random.random() < 0.3:
             await super().once(kind, process)
         else:
             works = (self.mix, self.mix, self.transfer, self.snapshot, self.append, self.read_at_least)
@@ -143,6 +151,27 @@ class Transactor(Client):
     async def snapshot(self, process: str, timeout_s: float = 0.0) -> Any:
         """Of all accounts and logs."""
         return await self.carry_out(self.node(), SNAPSHOT, timeout_s)
+
+    async def back_up(self) -> None:
+        """One node takes the snapshot; another reads it a little later."""
+
+        async def take(node: ClusterNode) -> Snapshot | None:
+            with suppress(Refusal):
+                return await node.snapshots.take()
+
+        async def read(node: ClusterNode) -> None:
+            with suppress(Refusal):
+                page, _ = await node.snapshots.page(snapshot.name, b"")
+                entries = Settling(snapshot.moment_ms).settled(Entry.of(*one) for one in page.records.items())
+                if page.last is None:
+                    self.world.ledger.backups.append(Saved({one.key: one.value for one in entries}, start, end))
+            node.snapshots.drop(snapshot.name, is_saved=False)
+
+        start = self.journal.moment(self.loop.time())
+        if isinstance(snapshot := await self.ask(self.node(), take, 2 * ANSWER_S), Snapshot):
+            end = self.journal.moment(self.loop.time())
+            await asyncio.sleep(self.random.random() / 10)
+            await self.ask(self.node(), read, 2 * ANSWER_S)
 
     async def append(self, process: str) -> None:
         """To one log; now and then so many at once that they are proposed as one."""

@@ -1,0 +1,30 @@
+"""Backups among transfers are of one moment, and the ledger notices where a rule for that is left out."""
+
+from __future__ import annotations
+
+import pytest
+
+from kvstore.backup.pages import Settling
+from kvstore.cluster.protocol.intents import intent_of
+from kvstore.cluster.snapshots.cuts import Cut
+from kvstore.cluster.snapshots.entries import Entry
+from tests.simulation.journal import Violation
+from tests.simulation.options import Options
+from tests.simulation.world import run_seed
+
+BUSY = Options(clients=0, transactors=6, backups=0.15, think_s=0.02, duration_s=3.0, tail=0.05, tail_s=0.1)
+MISTAKES = {
+    "nothing old is kept": (Cut, "keep", lambda *_: None),
+    "verdicts are ignored": (Settling, "_ended", lambda _, one: Entry.of(one.key, intent_of(one.under(1)).before)),
+}
+
+
+def test_backups_are_of_one_moment() -> None:
+    run_seed(0, BUSY)
+
+
+@pytest.mark.parametrize("mistake", MISTAKES)
+def test_a_mistake_is_caught(mistake: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(*MISTAKES[mistake])
+    with pytest.raises(Violation, match="of no one moment"):
+        [run_seed(seed, BUSY) for seed in range(60)]
