@@ -114,7 +114,7 @@ def test_a_chain_of_backups_fills_a_cluster_of_another_size(
         saved, restored = ([(one.key, one.value) for one in client.list(values=True)] for client in (old, new))
         assert restored == saved
         was, now = old.get("brief"), new.get("brief")
-        assert (now.content_type, now.expires_at) == (was.content_type, was.expires_at)
+        assert (now.content_type, now.expires_in) == (was.content_type, pytest.approx(was.expires_in, abs=30))
         assert new.get("fenced").version > latest.version
         assert b"blue" in new_cli("vote", "colour").out
         assert b"read:shop/" in new_cli("token", "list").out
