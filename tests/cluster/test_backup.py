@@ -96,16 +96,16 @@ def test_a_chain_of_backups_fills_a_cluster_of_another_size(
         old.put("brief", "{}", ttl=3600, content_type="application/json")
         for command in ("vote colour blue", "token create shop --allow read:shop/"):
             assert old_cli(*command.split()).code == 0
-        with old.lock("job") as before:
-            old.put("fenced", "1", fence=before)
+        with old.lock("job") as lock:
+            old.put("fenced", "1", fence=(before := lock.fenced))
             assert old_cli("backup", files[0]).json()["keys"] == old.count("")
         old.delete("many/1/ü 1")
         assert old_cli("backup", files[1], "--since", files[0]).json().items() >= {"keys": 0, "deleted": 1}.items()
         old.put("many/2/ü 2", "changed")
         assert old_cli("backup", files[2], "--since", files[1]).json().items() >= {"keys": 1, "deleted": 0}.items()
         assert old_cli("backup", files[0], "--since", files[2]).code == 2
-        with old.lock("job") as after:
-            latest = old.put("fenced", "1", fence=after)
+        with old.lock("job") as lock:
+            latest = old.put("fenced", "1", fence=(after := lock.fenced))
 
         aside = Path(files[1]).rename(lone.folder / "moved")
         assert "is missing" in new_cli("restore", files[2]).err
@@ -119,9 +119,9 @@ def test_a_chain_of_backups_fills_a_cluster_of_another_size(
         assert b"blue" in new_cli("vote", "colour").out
         assert b"read:shop/" in new_cli("token", "list").out
         for grants in (1, RECENT_MAX, 0):
-            for key, lock in (("fenced", after), ("brief", after), ("absent", before)):
+            for key, fence in (("fenced", after), ("brief", after), ("absent", before)):
                 with pytest.raises(kvstore.Fenced):
-                    new.put(key, "late", fence=("job", lock.fence))
+                    new.put(key, "late", fence=fence)
             for _ in range(grants):
                 with new.lock("job") as anew:
                     new.put("fenced", "2", fence=anew)
