@@ -148,10 +148,9 @@ class ClusterNode:
         enter(topology): the transport sends what it has queued, and from then on topology() gives this one.
         recorder: where transport and engine note their times, if they do.
         """
-        self._enter = enter
         self._figures: Callable[[], Awaitable[Figures]] | None = None
         self.slot, self._topology, self._engine, self._commits = slot, topology, engine, commits
-        self._transport, self._clock, self._tasks = transport, clock, tasks
+        self._transport, self._clock, self._tasks, self._enter = transport, clock, tasks, enter
         ceiling_ms = int(engine.facts.get(CLOCK_CEILING, b"0"))
         self.ballots = BallotClock(clock, slot, ceiling_ms, self._reserve)
         self.fitness = Fitness()
@@ -208,8 +207,7 @@ class ClusterNode:
         )
         self.context.submit = self.coordinator.submit_one
         self._succession = Succession(self.context, self.primary, self.coordinator.submit, topology, slot, tasks)
-        self._listing = Listing(self.context, self.coordinator.read, topology, slot)
-        self.page = self._listing.page
+        self.page = Listing(self.context, self.coordinator.read, topology, slot).page
         self.write, self.begin_write = self.coordinator.write, self.coordinator.begin_write
         self.begin_writes, self.begin_read = self.coordinator.begin_writes, self.coordinator.begin_read
         self.locks = ClusterLocks(
@@ -426,6 +424,8 @@ class ClusterNode:
                 self._tasks.spawn(self._tell_figures(respond, token), "tell the figures")
             case Recount():
                 self._tasks.spawn(self.tracer.answer(request, respond, token), "tell of a request's time")
+            case _ if isinstance(request, SnapshotRequest):
+                self.cuts.handle(request, respond, token)
             case Report():
                 self.mover.report(request, respond, token)
             case HandOver():
