@@ -22,7 +22,7 @@ PULSES_S = (0.017, 0.041, 0.023, 0.037, 0.029)
 """Uneven, so that no throttle keeps step with them."""
 PROBED = "disk_probed"
 """The fact that is written only to time the disk."""
-PROBES, PROBING_S = 3, 0.4
+PROBES, PROBING_S = 5, 0.4
 """So many commits make a median; so long an answer waits for them."""
 
 
