@@ -195,3 +195,14 @@ groups:
           summary: "a certificate of {{ $labels.instance }} expires within 30 days"
           description: After that, clients or peers refuse to connect.
           action: Replace the files as docs/encryption.md#renew says. No restart is needed.
+
+      # A node that starts says 0, so its earlier word counts. A cluster without any backup has a day for its first.
+      - alert: KvstoreBackupIsOld
+        expr: |
+          time() - max by (job) (max_over_time(kvstore_backup_last_timestamp_seconds[26h])) > 26 * 3600
+          and on (job) (kvstore_backup_last_timestamp_seconds > 0 or kvstore_backup_last_timestamp_seconds offset 26h)
+        labels: {severity: warning}
+        annotations:
+          summary: "no backup was made in the last 26 hours"
+          description: A restore would lose all that was written since the last one.
+          action: Run `kvstore backup FILE` now, then read the log of what should do so daily.

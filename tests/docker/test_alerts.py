@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import shutil
 import subprocess
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -12,7 +13,7 @@ import pytest
 
 from tests.docker.files import DEPLOY, alerts, yaml_of
 
-MINUTES = 370
+MINUTES = 390
 """Longer than any rule waits."""
 TROUBLES = {
     # series: (its first value and its step a minute while all is well, the same in trouble, what fires then)
@@ -43,31 +44,42 @@ TROUBLES = {
     "kvstore_audit_lines_lost_total{}": ("0+0", "0+1", "AuditLinesLost"),
     "kvstore_tls_certificate_expiry_timestamp_seconds{}": ("1e7+0", "1e6+0", "CertificateExpires"),
 }
+BACKUPS = {
+    # what a node says hour by hour: what fires
+    "1+0x23 86400+0x23": "",  # daily
+    "1+0x23 86400 0+0x22": "",  # and restarted
+    "1+0x47": "BackupIsOld",
+    "1 0+0x46": "BackupIsOld",
+    "0+0x47": "BackupIsOld",  # never
+    "_x30 0+0x17": "",  # a new cluster
+}
 
 
-def case(troubled: str | None) -> dict[str, Any]:
-    """For promtool: all is well but for that series; these alerts fire at some time, and no others."""
-    fired = TROUBLES[troubled][2].split() if troubled else []
-    series = [
-        {
-            "series": name.replace("{", '{job="kvstore",instance="n1",'),
-            "values": f"{ill if name == troubled else well}x{MINUTES}",
-        }
-        for name, (well, ill, _) in TROUBLES.items()
-    ]
+def case(series: dict[str, str], fired: str, interval: str = "1m", end: str = f"{MINUTES}m") -> dict[str, Any]:
+    """For promtool: with these values, these alerts fire at some time, and no others."""
+    given = [{"series": name.replace("{", '{job="kvstore",instance="n1",'), "values": series[name]} for name in series]
     question = {
-        "expr": 'max by (alertname) (max_over_time(ALERTS{alertstate="firing"}[1d]))',
-        "eval_time": f"{MINUTES}m",
-        "exp_samples": [{"labels": f'{{alertname="Kvstore{name}"}}', "value": 1} for name in fired],
+        "expr": f'max by (alertname) (max_over_time(ALERTS{{alertstate="firing"}}[{end}]))',
+        "eval_time": end,
+        "exp_samples": [{"labels": f'{{alertname="Kvstore{name}"}}', "value": 1} for name in fired.split()],
     }
-    return {"name": troubled or "well", "interval": "1m", "input_series": series, "promql_expr_test": [question]}
+    return {"interval": interval, "input_series": given, "promql_expr_test": [question]}
+
+
+def cases() -> Iterator[dict[str, Any]]:
+    well = {name: f"{values}x{MINUTES}" for name, (values, _, _) in TROUBLES.items()}
+    yield case(well, "")
+    for name, (_, ill, fired) in TROUBLES.items():
+        if ill:
+            yield case(well | {name: f"{ill}x{MINUTES}"}, fired)
+    for values, fired in BACKUPS.items():
+        yield case({"kvstore_backup_last_timestamp_seconds{}": values}, fired, "1h", "47h")
 
 
 @pytest.mark.skipif(shutil.which("promtool") is None, reason="promtool is not installed")
 def test_alerts_fire_for_their_trouble_and_for_nothing_else(tmp_path: Path) -> None:
-    cases = [case(None), *(case(name) for name, (_, ill, _) in TROUBLES.items() if ill)]
     file, rules = tmp_path / "cases.yml", str(DEPLOY / "prometheus/alerts.yml")
-    file.write_text(json.dumps({"rule_files": [rules], "evaluation_interval": "10m", "tests": cases}))
+    file.write_text(json.dumps({"rule_files": [rules], "evaluation_interval": "30m", "tests": list(cases())}))
 
     ended = subprocess.run(["promtool", "test", "rules", str(file)], capture_output=True, text=True, check=False)
 
@@ -77,7 +89,7 @@ def test_alerts_fire_for_their_trouble_and_for_nothing_else(tmp_path: Path) -> N
 def test_every_alert_is_tried_and_says_what_it_means_and_what_to_do() -> None:
     tried = {f"Kvstore{name}" for _, _, names in TROUBLES.values() for name in names.split()}
 
-    assert {rule["alert"] for rule in alerts()} == tried
+    assert {rule["alert"] for rule in alerts()} == tried | {"KvstoreBackupIsOld"}
     assert {rule["labels"]["severity"] for rule in alerts()} == {"warning", "critical"}
     assert all(rule["annotations"].keys() == {"summary", "description", "action"} for rule in alerts())
 
