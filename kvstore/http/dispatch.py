@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import re
 import secrets
-import time
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import partial
@@ -176,7 +175,7 @@ class Dispatcher:
         self._access, self._audit, self._attempts = service.access, service.audit, Attempts()
         self.stranger = ANYBODY if service.access is None else NOBODY
         """Who asks, as long as no token has said more."""
-        self.clock = time.monotonic  # uvloop's counts whole milliseconds, and most reads take less
+        self.clock = monotonic  # uvloop's counts whole milliseconds, and most reads take less
         self._id_prefix = secrets.token_hex(4)
         self._ids = 0
         self._second = -1
