@@ -375,10 +375,10 @@ class Dispatcher:
             answer.common += "KV-Stopping: true\r\n"
             if visit.admission is not None:
                 self.wanted_s = self.clock()
-        took_s = None if visit.has_waited else self.clock() - visit.started_s
-        self._metrics.count_request(head.method, visit.level, answer.status, took_s)
         visit.over_s = monotonic()
-        if self.onlooker is not None and visit.over_s - visit.came_s >= self.onlooker.from_s:
+        took_s = visit.over_s - visit.came_s
+        self._metrics.count_request(head.method, visit.level, answer.status, None if visit.has_waited else took_s)
+        if self.onlooker is not None and took_s >= self.onlooker.from_s:
             safely(self.onlooker.over, visit, answer)
         if self._log_requests:
             log.debug("request", method=head.method, path=shown_path(head), status=answer.status, id=visit.request_id)
