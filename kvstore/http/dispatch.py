@@ -375,8 +375,8 @@ class Dispatcher:
             answer.common += "KV-Stopping: true\r\n"
             if visit.admission is not None:
                 self.wanted_s = self.clock()
-        visit.over_s = monotonic()
-        took_s = visit.over_s - visit.came_s
+        visit.over_s = self.clock()
+        took_s = visit.over_s - visit.started_s
         self._metrics.count_request(head.method, visit.level, answer.status, None if visit.has_waited else took_s)
         if self.onlooker is not None and took_s >= self.onlooker.from_s:
             safely(self.onlooker.over, visit, answer)
@@ -417,7 +417,7 @@ class Visit:
     """One request while it is under way, and among those of its kind: from when all of it is here, for a slow client is
     nobody's load."""
 
-    __slots__ = ("_began_s", "_dispatcher", "_on_answer", "admission", "body", "body_bytes", "caller", "came_s",
+    __slots__ = ("_began_s", "_dispatcher", "_on_answer", "admission", "body", "body_bytes", "caller",
                  "choice", "client", "deeds", "has_read_tokens", "has_waited", "head", "level", "name", "over_s",
                  "parsed", "query", "request_id", "route", "session", "started_s")  # fmt: skip
 
@@ -445,9 +445,7 @@ class Visit:
         self.route: Route | None = None
         """Once it was let in."""
         self.admission: Admission | None = None
-        self.started_s = dispatcher.clock()
-        self.came_s = self.over_s = monotonic()
-        """Exact, unlike the loop's clock."""
+        self.started_s = self.over_s = dispatcher.clock()
         self._began_s: float | None = None
         self.level = ""
         """The level that it asks for, where it has one."""
@@ -482,7 +480,7 @@ class Visit:
         """Of one that is over: how long it took until all of it was here and let in."""
         if self.admission is None:
             return 0.0
-        return self.over_s - self.came_s if self._began_s is None else self._began_s - self.started_s
+        return (self.over_s if self._began_s is None else self._began_s) - self.started_s
 
     def confirm_caller(self) -> None:
         """After a wait, in which his token may have been revoked. Raises Problem."""

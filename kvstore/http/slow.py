@@ -114,9 +114,11 @@ class Stories:
             await self._exporter.close()
 
     def _ended(self, visit: Visit, answer: Answer) -> _Ended:
-        may_have_lain = visit.came_s < self._stall_matters_until_s
+        may_have_lain = visit.started_s < self._stall_matters_until_s
         from_s = monotonic() - _quiet_s(visit.client) if may_have_lain else inf
-        return _Ended(visit, answer.status, from_s if from_s < visit.came_s - NOTICED_S else visit.came_s, visit.over_s)
+        return _Ended(
+            visit, answer.status, from_s if from_s < visit.started_s - NOTICED_S else visit.started_s, visit.over_s
+        )
 
     def _export(self, ended: _Ended) -> Exported | None:
         if self._exporter is None:
@@ -147,8 +149,8 @@ class Stories:
     async def _story(self, ended: _Ended) -> Story:
         (visit, status, from_s, to_s), head = ended, ended.visit.head
         has_more_keys = IDEMPOTENCY_KEY in head.headers or KV_FENCE in head.headers  # its note, its lock
-        began_s = min(to_s, visit.came_s + visit.at_door_s) if visit.at_door_s >= NOTICED_S else visit.came_s
-        door = {"unread in the socket": (from_s, visit.came_s), "body or token awaited": (visit.came_s, began_s)}
+        began_s = min(to_s, visit.started_s + visit.at_door_s) if visit.at_door_s >= NOTICED_S else visit.started_s
+        door = {"unread in the socket": (from_s, visit.started_s), "body or token awaited": (visit.started_s, began_s)}
         spans = (
             *(Span(what, self._node, Cause.DOOR, 1000 * a, 1000 * b) for what, (a, b) in door.items() if a < b),
             *await self._tracer.spans(None if has_more_keys else _key_of(visit), began_s, to_s),
