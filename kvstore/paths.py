@@ -12,6 +12,7 @@ LISTING, HELD_LOCKS, BATCH, CLUSTER = "/v1/kv", "/v1/locks", "/v1/batch", "/v1/c
 TXN, COUNT, WATCH = "/v1/txn", "/v1/count", "/v1/watch"
 PLACEMENT = "/v1/cluster/partitions"
 STATS = "/v1/stats"
+REPLICAS, CONSOLE = "/v1/replicas", "/ui"
 PLAN, COMMIT, PROGRESS = "/v1/cluster/plan", "/v1/cluster/commit", "/v1/cluster/progress"
 ABORT, RECOVER = "/v1/cluster/abort", "/v1/cluster/recover"
 TOKENS, WHOAMI = "/v1/tokens", "/v1/whoami"

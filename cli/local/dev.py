@@ -284,4 +284,5 @@ def _how_to_talk(layout: Layout, serving: list[NodeProcess], folder: Path, secon
   weak      {curl} '{urls[1]}?consistency=weak'
   eventual  {curl} -X PUT '{urls[2]}?consistency=eventual' -d 'hello again'
 
+The console is at {serving[0].url}/ui
 `kvstore status{elsewhere}` shows the members. Ctrl-C ends them; the data stays."""

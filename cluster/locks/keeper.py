@@ -24,6 +24,7 @@ from collections import deque
 from collections.abc import Callable, Coroutine
 from functools import partial
 from heapq import heappop, heappush
+from itertools import islice
 from typing import Any
 
 import structlog
@@ -31,10 +32,10 @@ import structlog
 from kvstore.cluster.clock import Clock
 from kvstore.cluster.link.transport import ask
 from kvstore.cluster.locks.lease_watch import LeaseWatch
-from kvstore.cluster.locks.line import Line
+from kvstore.cluster.locks.line import STAMPS_PER_MS, Line
 from kvstore.cluster.locks.lock import Lock
 from kvstore.cluster.locks.lock_state import Grant, Identity, LockState, Wish, decode, encode
-from kvstore.cluster.locks.outcomes import LockBusy, LockGranted, LockLost, LockQueued, LockReleased
+from kvstore.cluster.locks.outcomes import LockBusy, LockGranted, LockLost, LockQueued, LockReleased, WaiterShown
 from kvstore.cluster.locks.register import RegisterError
 from kvstore.cluster.locks.replicated_register import ReplicatedRegisters, why_not_changed
 from kvstore.cluster.protocol.lock_messages import (
@@ -74,6 +75,8 @@ PAUSE_S = 0.2
 """After a change that could not be made, as when a majority is lost."""
 REST_S_MIN = 0.005
 """A lease that is just over is not asked about in a busy loop."""
+NAMED_MAX = 25
+"""Waiters of one lock that are named to who looks: those of a whole page of locks fit a frame."""
 
 Request = LockAcquire | LockStep | LockWaiting | LockWithdraw | LockLook
 Step = Callable[[], Coroutine[Any, Any, None]]
@@ -134,7 +137,13 @@ class Keeper:
                     self._kept[key].line.remove(request.slot, request.number)
                 respond(token, LockNoted([]))
             case LockLook(locks=locks):
-                respond(token, LocksLooked([self._look(key, value) for key, value in locks]))
+                lines = [self._look(key, value) for key, value in locks]
+                respond(token, LocksLooked(lines, [self._head(key) for key, _ in locks]))
+
+    def _head(self, key: bytes) -> list[WaiterShown]:
+        first = islice(self._kept[key].line, NAMED_MAX) if key in self._kept else ()
+        name_of = self._topology().name_of
+        return [WaiterShown(one.wish.owner, name_of(one.slot), one.stamp // STAMPS_PER_MS) for one in first]
 
     def _look(self, key: bytes, value: bytes) -> tuple[int, list[tuple[int, float]]]:
         state = decode(value)

@@ -7,7 +7,7 @@ hears of it from the desks. A waiter that no desk has spoken of for a while is f
 from __future__ import annotations
 
 from bisect import insort
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 
 from kvstore.cluster.protocol.lock_messages import Waiting
 
@@ -25,6 +25,9 @@ class Line:
 
     def __len__(self) -> int:
         return len(self._waiting)
+
+    def __iter__(self) -> Iterator[Waiting]:
+        return iter(self._waiting)
 
     def add(self, waiting: Waiting, now_s: float, now_ms: int) -> int:
         """Puts somebody in at its place, or at the end if it has none yet; its stamp. Adding twice changes nothing."""

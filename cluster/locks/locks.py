@@ -39,8 +39,8 @@ LOOK_S = 0.5
 """How long the keepers may take to say who waits, and how long leases still run; without it the rest is shown."""
 PAGE = 500
 
-_Look = tuple[int, dict[int, float]]
-"""How many wait, and the seconds left of each grant by its fence."""
+_Look = tuple[int, dict[int, float], Sequence[outcomes.WaiterShown]]
+"""How many wait, the seconds left of each grant by its fence, and who waits first."""
 
 
 class ClusterLocks:
@@ -154,8 +154,10 @@ class ClusterLocks:
 
     async def _look(self, slot: int, locks: list[tuple[bytes, bytes]]) -> dict[bytes, _Look]:
         answer = await ask(self._context.transport, slot, LockLook(locks), LOOK_S)
-        lines = answer.lines if isinstance(answer, LocksLooked) else []
-        return {key: (waiters, dict(left)) for (key, _), (waiters, left) in zip(locks, lines, strict=False)}
+        if not isinstance(answer, LocksLooked):
+            return {}
+        looks = zip(locks, answer.lines, answer.heads or [[] for _ in locks], strict=False)
+        return {key: (waiters, dict(left), head) for (key, _), (waiters, left), head in looks}
 
     async def propose(self, name: str, proposal: Proposal, timeout_s: float) -> Voted | outcomes.LockFailure:
         """Decides the vote, if nobody has."""
@@ -176,13 +178,13 @@ class ClusterLocks:
 
 
 def _shown(name: str, state: LockState, look: _Look | None) -> outcomes.LockShown:
-    waiters, left = look if look is not None else (0, {})
+    waiters, left, head = look if look is not None else (0, {}, ())
     holders = tuple(
-        outcomes.HolderShown(grant.owner, grant.fence, grant.ttl_ms, left.get(grant.fence))
+        outcomes.HolderShown(grant.owner, grant.fence, grant.ttl_ms, left.get(grant.fence), grant.renewals)
         for grant in state.grants
         if left.get(grant.fence) != 0.0  # over, though its keeper has not ended it yet
     )
-    return outcomes.LockShown(name, state.fence, state.permits, holders, waiters)
+    return outcomes.LockShown(name, state.fence, state.permits, holders, waiters, tuple(head))
 
 
 def _why_not_read(refusal: NotChanged) -> outcomes.LookFailure:

@@ -66,6 +66,17 @@ class HolderShown(msgspec.Struct, frozen=True, gc=False):
     ttl_ms: int
     left_s: float | None
     """How long it stands if nobody renews it, as the node knows it that watches; None where that was not heard."""
+    renewals: int = 0
+
+
+class WaiterShown(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """Somebody in the line."""
+
+    owner: str
+    node: str
+    """Where he is connected."""
+    since_ms: int
+    """Unix time."""
 
 
 class LockShown(msgspec.Struct, frozen=True, gc=False):
@@ -78,6 +89,8 @@ class LockShown(msgspec.Struct, frozen=True, gc=False):
     holders: tuple[HolderShown, ...]
     """Empty where nobody holds it."""
     waiters: int
+    waiting: tuple[WaiterShown, ...] = ()
+    """The first of them, in their order, as far as the keeper has named them."""
 
 
 class LocksListed(msgspec.Struct, frozen=True, gc=False):

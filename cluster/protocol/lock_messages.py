@@ -14,7 +14,7 @@ from typing import Annotated, ClassVar
 import msgspec
 
 from kvstore.cluster.locks.lock_state import Wish
-from kvstore.cluster.locks.outcomes import LockBusy, LockGranted, LockLost, LockQueued, LockReleased
+from kvstore.cluster.locks.outcomes import LockBusy, LockGranted, LockLost, LockQueued, LockReleased, WaiterShown
 from kvstore.cluster.requests import Overloaded, Unavailable, Unknown
 
 LockKey = Annotated[bytes, msgspec.Meta(min_length=1, max_length=1_024)]
@@ -73,6 +73,8 @@ class LocksLooked(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=45
 
     lines: list[tuple[int, list[tuple[int, float]]]]
     """(waiters, [(fence, seconds left)])"""
+    heads: list[list[WaiterShown]] = []
+    """Who stands first in each line; older nodes don't say."""
 
 
 # -- requests --------------------------------------------------------------------------------------------------

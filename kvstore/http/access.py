@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from kvstore.http.dispatch import Route, Visit
 
 HEADERS_MET_MAX = 10_000
-CHALLENGE = 'WWW-Authenticate: Bearer realm="kvstore"\r\nWWW-Authenticate: Basic realm="kvstore"\r\n'
+BEARER, BASIC = (f'WWW-Authenticate: {scheme} realm="kvstore"\r\n' for scheme in ("Bearer", "Basic"))
 HOW = "Send `Authorization: Bearer TOKEN`, or Basic with the token as the password; `kvstore token create` makes one."
 UNCONFIRMED = "this node can't reach a majority of those that keep the tokens, and does not guess which are valid"
 T = TypeVar("T")
@@ -56,6 +56,8 @@ class For(Enum):
     HEALTH = auto()
     METRICS = auto()
     """The same for these two, or none, as the node is set."""
+    ANYBODY = auto()
+    """No token is needed."""
 
 
 class Need(NamedTuple):
@@ -89,7 +91,7 @@ class Access:
     def __init__(self, config: NodeConfig, keyring: Keyring, wall_ms: Callable[[], int]) -> None:
         self.keyring, self._wall_ms = keyring, wall_ms
         by_setting = {For.HEALTH: config.health_access, For.METRICS: config.metrics_access}
-        self._open = [scope for scope, setting in by_setting.items() if setting == "open"]
+        self._open = [For.ANYBODY, *(scope for scope, setting in by_setting.items() if setting == "open")]
         self.failures = dict.fromkeys(("missing", "wrong", "expired", "unconfirmed", "forbidden"), 0)
 
     def check(self, visit: Visit, route: Route, rest_of_path: str) -> None:
@@ -174,19 +176,21 @@ class Access:
             if not self.keyring.is_fresh(now_ms):
                 raise self._unconfirmed(visit)
             if caller.expires_ms is not None and caller.expires_ms <= now_ms:
-                raise self._wrong("expired", f"The token {caller.name} expired at {rfc3339(caller.expires_ms)}")
+                raise self._wrong(visit, "expired", f"The token {caller.name} expired at {rfc3339(caller.expires_ms)}")
         return caller
 
     def _meet(self, visit: Visit, header: str) -> Caller:
         if not header:
             self.failures["missing"] += visit.head.raw_path != LIVE  # to clients any answer is a sign of life
-            raise Problem("unauthenticated", f"A token is needed here, and nothing was done. {HOW}", headers=CHALLENGE)
+            raise Problem(
+                "unauthenticated", f"A token is needed here, and nothing was done. {HOW}", headers=_challenge(visit)
+            )
         secret = secret_in(header)
         caller = self.keyring.find(secret)
         if caller is None:
             if SECRET.fullmatch(secret) and not visit.has_read_tokens and visit.caller.name is None:
                 raise self._unconfirmed(visit)
-            raise self._wrong("wrong", "The token is none of this cluster's, or was revoked")
+            raise self._wrong(visit, "wrong", "The token is none of this cluster's, or was revoked")
         if len(self.keyring.met) < HEADERS_MET_MAX:
             self.keyring.met[header] = caller
         return caller
@@ -197,9 +201,14 @@ class Access:
         self.failures["unconfirmed"] += 1
         return Problem("quorum-unavailable", f"Nothing was done: {UNCONFIRMED}. Ask another node.")
 
-    def _wrong(self, reason: str, what: str) -> WrongToken:
+    def _wrong(self, visit: Visit, reason: str, what: str) -> WrongToken:
         self.failures[reason] += 1
-        return WrongToken("unauthenticated", f"{what}, and nothing was done. {HOW}", headers=CHALLENGE)
+        return WrongToken("unauthenticated", f"{what}, and nothing was done. {HOW}", headers=_challenge(visit))
+
+
+def _challenge(visit: Visit) -> str:
+    """Basic makes a browser ask for a password, over the head of a page that asks for the token itself."""
+    return BEARER if "X-Requested-With" in visit.head.headers else BEARER + BASIC
 
 
 def secret_in(header: str) -> str:

@@ -17,12 +17,12 @@ if TYPE_CHECKING:
 
 
 def lines_of(visit: Visit, routes: Routes, answer: Answer | None) -> list[dict[str, object]]:
-    """One, or one for each of its deeds; none for a look at health or metrics. answer: None where its client left."""
+    """One, or one for each of its deeds; none for health, metrics or a static file. answer: None if its client left."""
     path = visit.head.raw_path.partition("?")[0]
     by_method, name = routes.find(path)
     route = by_method.get(visit.head.method)
     is_attempt = visit.route is None and hdrs.AUTHORIZATION in visit.head.headers
-    if route is not None and route.needs.scope in (For.HEALTH, For.METRICS) and not is_attempt:
+    if route is not None and route.needs.scope in (For.HEALTH, For.METRICS, For.ANYBODY) and not is_attempt:
         return []
     line: dict[str, object] = {
         "time": rfc3339(visit.service.wall_ms()),

@@ -13,6 +13,7 @@ from typing import Any, Literal, Protocol, TypeVar
 
 import msgspec
 
+from kvstore.cluster.coordination.reading.copies import Copies
 from kvstore.cluster.locks.register import Register
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.moving.admin import Admin
@@ -73,6 +74,10 @@ class Backend(Protocol):
     @property
     def restoring(self) -> Restoring:
         """The same."""
+
+    @property
+    def copies(self) -> Copies:
+        """Asks each replica what it holds."""
 
     def register(self, key: bytes) -> Register:
         """That of one of the cluster's own keys. Raises NotChanged while this node is no member."""

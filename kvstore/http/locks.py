@@ -10,6 +10,7 @@ import asyncio
 import secrets
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 from msgspec import Raw
@@ -144,7 +145,8 @@ class Leases:
 
         visible = visit.caller.rights.within(Right.LOCK, choice.prefix.encode())
         locks, following = await page_within(visible, choice.after.encode(), choice.limit, fetch)
-        page: Members = {"locks": [self.shown(lock) for _, lock in locks]}
+        shown = partial(_detailed, visit.service.wall_ms()) if choice.details else self.shown
+        page: Members = {"locks": [shown(lock) for _, lock in locks]}
         return json_answer(page if following is None else page | {"next": following.decode()})
 
     def _granted(self, name: str, grant: outcomes.LockGranted, **token: str) -> Members:
@@ -201,6 +203,19 @@ def _lock(lock: outcomes.LockShown) -> Members:
     holders = [{"owner": one.owner, "fence": one.fence, **_lease(one)} for one in lock.holders]
     told = {"waiters": lock.waiters, "permits": lock.permits, "holders": holders}
     return {"name": lock.name, "holder": first.owner, "fence": lock.fence, **_lease(first), **told}
+
+
+def _detailed(now_ms: int, lock: outcomes.LockShown) -> Members:
+    """With who waits, and for how long all that has lasted: a fence is the time of its grant, or later."""
+
+    def seconds_since(then_ms: int) -> float:
+        return round(max(0, now_ms - then_ms) / 1000, 1)
+
+    told = _lock(lock)
+    for members, holder in zip(told["holders"], lock.holders, strict=True):
+        members.update(held_for=seconds_since(holder.fence), renewals=holder.renewals)
+    waiting = [{"owner": one.owner, "node": one.node, "waited": seconds_since(one.since_ms)} for one in lock.waiting]
+    return told | {"waiting": waiting}
 
 
 LOCKS = Leases(bodies.parse_acquire, "owner", "fence", _lock)

@@ -64,6 +64,16 @@ async def stats(visit: Visit) -> Answer:
     return json_answer(asdict(await visit.service.backend.stats()))
 
 
+async def homes(visit: Visit) -> Answer:
+    """GET /v1/cluster/homes: who holds each partition, and to whom it is on its way."""
+    topology = visit.service.view.topology
+    partitions = [
+        {"replicas": [*map(topology.name_of, holding)], "arriving": topology.names(set(asked) - set(holding))}
+        for holding, asked in zip(topology.homes, topology.replica_slots, strict=True)
+    ]
+    return json_answer({"epoch": topology.epoch, "partitions": partitions if topology.epoch else []})
+
+
 async def placement(visit: Visit) -> Answer:
     """GET /v1/cluster/partitions: the replica set of a key, and with versions=true what each replica holds."""
     view, choice = visit.service.view, visit.choice

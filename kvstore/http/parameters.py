@@ -106,6 +106,8 @@ class Choice(msgspec.Struct, frozen=True, gc=False):
     limit: int = LIST_LIMIT
     values: bool = False
     versions: bool = False
+    different: bool = False
+    details: bool = False
     partition: int = 0
     key: bytes = b""
     at_least: int = 0
@@ -198,12 +200,14 @@ def parameter_set(level: Level) -> Mapping[str, Parameters]:
         "batch": Parameters("a batch", ("consistency", "r", "w", "timeout"), level),
         "listing": Parameters("a listing", (*page, "values", "consistency", "r", "timeout"), level),
         "placement": Parameters("a key's placement", ("key", "versions", "timeout"), level, needed="key"),
+        "replicas": Parameters("a comparison of replicas", (*page, "different", "timeout"), level),
+        "values": Parameters("a comparison of values", ("key", "timeout"), level, needed="key"),
         "repair": Parameters("a repair", ("partition", "timeout"), level, needed="partition", timeout_s=TIMEOUT_S_MAX),
         "lock": Parameters("a lock", ("timeout",), level),
         "vote": Parameters("a vote", ("timeout",), level),
         "election": Parameters("an election", ("timeout",), level),
-        "locks": Parameters("a list of locks", (*page, "timeout"), level, limit=LIST_LIMIT_MAX),
         "snapshot": Parameters("the end of a snapshot", ("saved",), level),
+        "locks": Parameters("a list of locks", (*page, "details", "timeout"), level, limit=LIST_LIMIT_MAX),
         "token": Parameters("a token", ("timeout",), level),
         "none": Parameters("this route", (), level),
     }
@@ -291,7 +295,10 @@ _PARSERS: dict[str, Callable[[str], Any]] = {
     "prefix": str,
     "after": str,
     "limit": lambda text: checks.limit(_whole("limit", text)),
-    **{name: partial(_switch, name) for name in ("values", "versions", "keep-ttl", "all", "saved")},
+    **{
+        name: partial(_switch, name)
+        for name in ("values", "versions", "different", "details", "keep-ttl", "all", "saved")
+    },
     **{name: partial(_number, name) for name in ("by", "min", "max")},
     **{name: partial(_version, name) for name in ("at-least", "newer-than")},
     "idempotency": _idempotency,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 
 from kvstore.access.rights import Right
-from kvstore.http import changes, edits, locks, node_pages, prefixes, snapshots, tokens
+from kvstore.http import changes, console, edits, locks, node_pages, prefixes, replicas, snapshots, tokens
 from kvstore.http.access import For, Need
 from kvstore.http.answers import Answer
 from kvstore.http.batch import post_batch
@@ -38,6 +38,7 @@ from kvstore.paths import (
     PLAN,
     PROGRESS,
     RECOVER,
+    REPLICAS,
     RESTORE,
     SNAPSHOTS,
     STATS,
@@ -58,6 +59,7 @@ READ_KEY, ADMIN = Need(Right.READ, For.KEY), Need(Right.ADMIN, For.EVERYTHING)
 READ_ALL = Need(Right.READ, For.EVERYTHING)
 READ_WRITE, READ_WRITE_ALL = (Need(Right.WRITE, scope, Right.READ) for scope in (For.NAME, For.WHOLE_PREFIX))
 EACH, TOKEN, HEALTH, METRICS = (Need(None, scope) for scope in (For.EACH, For.NOTHING, For.HEALTH, For.METRICS))
+OPEN = Need(None, For.ANYBODY)
 
 
 def routes(service: Service, streams: Streams) -> Routes:
@@ -118,12 +120,17 @@ def routes(service: Service, streams: Streams) -> Routes:
                 "DELETE": Route(delete_all, READ_WRITE_ALL, "batch", known["sweep"], check=answerable),
             },
             COUNT: readable(Route(prefixes.count, READ_SOME, "page", known["count"], check=answerable)),
+            REPLICAS: readable(Route(replicas.list_compared, READ_SOME, "page", known["replicas"], check=answerable)),
+            f"{REPLICAS}/values": readable(
+                Route(replicas.show_values, READ_KEY, "page", known["values"], check=answerable)
+            ),
             WATCH: readable(Route(streams.serve, READ_SOME, "watch", known["watch"], check=refuse_fence)),
             TXN: {"POST": Route(post_txn, EACH, "batch", known["txn"], check=sendable)},
             HELD_LOCKS: readable(Route(list_held, LOCK_SOME, "lock", known["locks"], check=answerable)),
             BATCH: {"POST": Route(batch, EACH, "batch", known["batch"], check=sendable)},
             "/v1/repair": {"POST": Route(node_pages.repair, ADMIN, NODE, known["repair"], check=accepts_json)},
             CLUSTER: readable(Route(node_pages.overview, TOKEN, NODE, nothing, check=accepts_json)),
+            f"{CLUSTER}/homes": readable(Route(node_pages.homes, TOKEN, NODE, nothing, check=accepts_json)),
             f"{CLUSTER}/partitions": readable(
                 Route(node_pages.placement, READ_KEY, NODE, known["placement"], check=accepts_json)
             ),
@@ -149,6 +156,7 @@ def routes(service: Service, streams: Streams) -> Routes:
             "/metrics": readable(Route(node_pages.measure, METRICS, VITAL, nothing)),
             "/": readable(Route(reference.home, TOKEN, NODE, nothing)),
             "/openapi.json": readable(Route(reference.openapi, TOKEN, NODE, nothing)),
+            **{path: readable(Route(serve, OPEN, VITAL, nothing)) for path, serve in console.pages().items()},
             "*": {"OPTIONS": Route(_options, TOKEN, NODE, nothing)},
         },
     )

@@ -20,6 +20,7 @@ from typing import Any
 import structlog
 
 from kvstore.cluster.clock import TEST_CLOCK, BentClock, Clock, SystemClock
+from kvstore.cluster.coordination.reading.copies import Copies
 from kvstore.cluster.link.connections import FOUNDER_RETRY_S_MAX
 from kvstore.cluster.link.frames import Home
 from kvstore.cluster.link.transport import PeerTransport
@@ -335,6 +336,11 @@ class Node:
         if not self.standing.is_serving:
             raise Blind(self.standing.why_outside() or "the cluster's first topology is still forming")
         return await self._cluster.watches.begin(prefix, after, watcher, timeout_s)
+
+    @property
+    def copies(self) -> Copies:
+        """See Backend."""
+        return self._cluster.copies
 
     async def versions(self, key: bytes, timeout_s: float) -> Mapping[str, int | Unreachable | None]:
         """See Backend."""

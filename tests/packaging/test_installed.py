@@ -151,6 +151,8 @@ def test_the_main_job_beside_a_program_with_modules_of_the_same_names(
 
     with urllib.request.urlopen(f"{endpoints.partition(',')[0]}/openapi.json") as described:
         assert "/v1/kv/{key}" in json.load(described)["paths"]
+    with urllib.request.urlopen(f"{endpoints.partition(',')[0]}/ui/") as console:
+        assert b"/ui/main.js" in console.read()
     kvstore("put", "visits", "0")
     assert kvstore("get", "visits") == "0"
     kvstore("lock", "run", "nightly", "--", str(installed / "kvstore"), "put", "report", "by the holder")

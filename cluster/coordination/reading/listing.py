@@ -85,7 +85,7 @@ class Listing:
             if short is not None:
                 refusal = TimedOut if self._context.clock.monotonic_s() >= deadline_s else Unavailable
                 return refusal(request.needed, short, topology.names(heard))
-            keys, after = _keys_of(pages)
+            keys, after = keys_of(pages)
             merged = await self._merge(topology, request, pages, keys, deadline_s)
             if not isinstance(merged, list):
                 return merged
@@ -210,7 +210,7 @@ def _partition_short_of(topology: Topology, heard: tuple[int, ...], needed: int)
     return fewest if fewest < needed else None
 
 
-def _keys_of(pages: Pages) -> tuple[list[bytes], bytes | None]:
+def keys_of(pages: Pages) -> tuple[list[bytes], bytes | None]:
     """The keys that all pages cover, in order, and where they end; None when nobody has more."""
     ends = [page.entries[-1].key for page in pages.values() if not page.complete and page.entries]
     end = min(ends, default=None)

@@ -14,6 +14,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from kvstore.cluster.clock import SystemClock
+from kvstore.cluster.coordination.reading.copies import Compared, ComparedPage
 from kvstore.cluster.membership.topology import Member, Topology
 from kvstore.cluster.moving.outcomes import Plan
 from kvstore.cluster.protocol.changes import Put, Settle
@@ -69,11 +70,22 @@ class NotingAdmin:
         return self.outcome
 
 
+class NoCopies:
+    """Replicas that hold nothing."""
+
+    async def of_key(self, key: bytes, timeout_s: float) -> Compared:
+        return Compared(key, 0, [], [], "same")
+
+    async def page(self, prefix: bytes, after: bytes, limit: int, timeout_s: float) -> ComparedPage:
+        return ComparedPage([], None, ())
+
+
 class HonestBackend:
     """Three replicas that are always of one mind."""
 
     def __init__(self) -> None:
         self.admin = NotingAdmin()
+        self.copies = NoCopies()
         self.register = cache(lambda key: MemoryRegister(SystemClock()))
         self.records: dict[bytes, Record] = {}
         self.granted: dict[str, int] = {}

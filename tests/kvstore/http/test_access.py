@@ -56,6 +56,10 @@ def needed(method: str, path: str) -> str | None:
         return "write:app read:app"
     if path.startswith(("/v1/kv", "/v1/count", "/v1/watch", "/v1/append", "/v1/touch", "/v1/cluster/partitions")):
         return "read:app" if method in ("GET", "HEAD") else "write:app"
+    if path == "/v1/cluster/homes":
+        return None
+    if path.startswith("/v1/replicas"):
+        return "read:app"
     if path.startswith(("/v1/locks", "/v1/votes", "/v1/elections")):
         return "lock:app"
     return "admin:app" if path.startswith("/v1/tokens") else "admin:"
@@ -63,14 +67,17 @@ def needed(method: str, path: str) -> str | None:
 
 async def test_every_route_asks_for_its_right(closed: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(attempts, "FREE", 1_000)
-    queries = dict.fromkeys(("/v1/kv", "/v1/locks", "/v1/count", "/v1/watch"), "?prefix=app/")
-    queries["/v1/cluster/partitions"] = "?key=app/x"
+    queries = dict.fromkeys(("/v1/kv", "/v1/locks", "/v1/count", "/v1/watch", "/v1/replicas"), "?prefix=app/")
+    queries["/v1/cluster/partitions"] = queries["/v1/replicas/values"] = "?key=app/x"
     neighbour = await make(closed, *(f"{right}:{prefix}" for right in RIGHTS for prefix in ("ap", "apple", "app/x/y")))
     of_others = await make(closed, *(f"{right}:{prefix}" for right in RIGHTS for prefix in ("ap", "apple")))
     all_but = {right: await make(closed, *set(RIGHTS) - {right}) for right in RIGHTS}
     only = {grant: await make(closed, grant) for grant in ("admin:", "read:", *(f"{right}:app" for right in RIGHTS))}
     only |= {None: await make(closed), "write:app read:app": await make(closed, "write:app", "read:app")}
     for method, pattern, route in served(closed):
+        if pattern.startswith("/ui"):
+            assert (await closed.ask(method, pattern)).status == 200
+            continue
         path, grant = pattern.replace("%zz", "app/x") + queries.get(pattern, ""), needed(method, pattern)
         refused = {"": 401, "not-a-token": 401, new_secret(): 401}
         if grant is not None:

@@ -1,0 +1,60 @@
+// What pages are built of. Strings only ever become text nodes, so keys, values and owners can't bring markup.
+
+/** Children may be nested lists; false, null and undefined among them are left out. */
+export function h(tag, properties, ...children) {
+  const element = Object.assign(document.createElement(tag), properties);
+  element.append(...children.flat(Infinity).filter((child) => child !== false && child != null));
+  return element;
+}
+
+export const p = (...children) => h("p", {}, children);
+export const heading = (...children) => h("h2", {}, children);
+export const code = (text) => h("code", {}, text);
+export const note = (...children) => h("p", { className: "quiet" }, children);
+export const cards = (...children) => h("div", { className: "cards" }, children);
+export const field = (label, input) => h("label", { className: "field" }, label, input);
+export const input = (properties) => h("input", { autocapitalize: "off", spellcheck: false, ...properties });
+
+/** A tone is "good", "warn", "bad" or "". It only stresses what the words say. */
+export const badge = (tone, text) => h("span", { className: `badge ${tone}` }, text);
+export const card = (tone, title, ...body) => h("section", { className: `card ${tone}` }, heading(title), body);
+
+export const address = (page, query) => `#${page}?${new URLSearchParams(query)}`;
+export const link = (page, query, ...children) => h("a", { href: address(page, query) }, children);
+
+/** A name that somebody else chose. Characters that are invisible, or turn the text around, are spelled out. */
+export function literal(text) {
+  return h("bdi", {}, text.replace(/[\p{Cc}\p{Cf}]/gu, (one) => `\\u{${one.codePointAt(0).toString(16)}}`));
+}
+
+export function form(submit, ...children) {
+  const onsubmit = (event) => {
+    event.preventDefault();
+    submit();
+  };
+  return h("form", { onsubmit }, children);
+}
+
+export function table(columns, rows) {
+  const cell = (content, index) => {
+    const element = h("td", {}, content);
+    element.dataset.label = columns[index];
+    return element;
+  };
+  const head = h("thead", {}, h("tr", {}, columns.map((name) => h("th", { scope: "col" }, name))));
+  const body = h("tbody", {}, rows.map((row) => h("tr", {}, row.map(cell))));
+  return h("div", { className: "table" }, h("table", {}, head, body));
+}
+
+/** Names with their values, without those that have none. */
+export function facts(byName) {
+  const known = Object.entries(byName).filter(([, value]) => value);
+  return h("dl", {}, known.map(([name, value]) => [h("dt", {}, name), h("dd", {}, value)]));
+}
+
+/** The share goes from 0 to 1. */
+export function bar(share, tone = "") {
+  const element = h("span", { className: `bar ${tone}` });
+  element.style.width = `${Math.round(share * 100)}%`;
+  return element;
+}

@@ -1,0 +1,27 @@
+// Figures as people read them.
+
+export const number = (value) => value.toLocaleString("en", { maximumFractionDigits: value < 10 ? 1 : 0 });
+export const count = (value, noun) => `${number(value)} ${noun}${value === 1 ? "" : "s"}`;
+export const percent = (share) => `${Math.round(share * 100)}%`;
+export const moment = (rfc3339) => rfc3339.replace("T", " ").replace("Z", " UTC");
+export const millis = (ms) => (ms < 1000 ? `${number(ms)} ms` : `${number(ms / 1000)} s`);
+
+/** Of a duration as nodes write it: "1500ms", "600s". */
+export const secondsOf = (text) => parseInt(text, 10) / (text.endsWith("ms") ? 1000 : 1);
+
+export function duration(seconds) {
+  const minutes = Math.floor(seconds / 60);
+  if (minutes >= 60) return `${Math.floor(minutes / 60)} h ${minutes % 60} min`;
+  return `${minutes ? `${minutes} min ` : ""}${Math.floor(seconds % 60)} s`;
+}
+
+export function size(bytes) {
+  const power = Math.min(4, Math.floor(Math.log2(bytes || 1) / 10));
+  return `${number(bytes / 1024 ** power)} ${["B", "KiB", "MiB", "GiB", "TiB"][power]}`;
+}
+
+/** Bytes that are no text, eight to a line. */
+export function hexDump(bytes) {
+  const pairs = Array.from(bytes, (byte) => byte.toString(16).padStart(2, "0"));
+  return pairs.map((pair, index) => pair + (index % 8 === 7 ? "\n" : " ")).join("");
+}
