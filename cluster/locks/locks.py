@@ -37,6 +37,8 @@ from kvstore.cluster.tasks import Tasks
 
 LOOK_S = 0.5
 """How long the keepers may take to say who waits, and how long leases still run; without it the rest is shown."""
+LIST_LOOK_S = 1.5
+"""The same for a list, where its time allows: who looks for a stuck lock needs the word of a slow keeper, too."""
 PAGE = 500
 
 _Look = tuple[int, dict[int, float], Sequence[outcomes.WaiterShown]]
@@ -113,7 +115,7 @@ class ClusterLocks:
             value = await self.registers.of(key).read(timeout_s)
         except NotChanged as refusal:
             return _why_not_read(refusal)
-        (shown,) = await self._shown([(key, value or b"")])
+        (shown,) = await self._shown([(key, value or b"")], LOOK_S)
         return shown
 
     async def list_held(
@@ -132,14 +134,15 @@ class ClusterLocks:
             if not isinstance(listed, Listed):
                 return listed
             values = [(entry.key, entry.record.value or b"") for entry in listed.entries]
-            held += [shown for shown in await self._shown(values) if shown.holders]
+            look_s = max(LOOK_S, min(LIST_LOOK_S, left_s / 3))
+            held += [shown for shown in await self._shown(values, look_s) if shown.holders]
             behind = listed.next_after
             if len(held) > limit or (len(held) == limit and behind is not None):
                 return outcomes.LocksListed(held[:limit], held[limit - 1].name)
             if behind is None:
                 return outcomes.LocksListed(held, None)
 
-    async def _shown(self, values: Sequence[tuple[bytes, bytes]]) -> list[outcomes.LockShown]:
+    async def _shown(self, values: Sequence[tuple[bytes, bytes]], look_s: float) -> list[outcomes.LockShown]:
         """The locks in these registers, with what their keepers know of them."""
         states = {key: decode(value) if value else LockState() for key, value in values}
         by_keeper: defaultdict[int, list[tuple[bytes, bytes]]] = defaultdict(list)
@@ -148,12 +151,12 @@ class ClusterLocks:
             if keeper is not None and value:
                 by_keeper[keeper].append((key, value))
         looks: dict[bytes, _Look] = {}
-        for found in await asyncio.gather(*(self._look(slot, some) for slot, some in by_keeper.items())):
+        for found in await asyncio.gather(*(self._look(slot, some, look_s) for slot, some in by_keeper.items())):
             looks |= found
         return [_shown(name_of_lock(key), states[key], looks.get(key)) for key, _ in values]
 
-    async def _look(self, slot: int, locks: list[tuple[bytes, bytes]]) -> dict[bytes, _Look]:
-        answer = await ask(self._context.transport, slot, LockLook(locks), LOOK_S)
+    async def _look(self, slot: int, locks: list[tuple[bytes, bytes]], look_s: float) -> dict[bytes, _Look]:
+        answer = await ask(self._context.transport, slot, LockLook(locks), look_s)
         if not isinstance(answer, LocksLooked):
             return {}
         looks = zip(locks, answer.lines, answer.heads or [[] for _ in locks], strict=False)

@@ -12,7 +12,7 @@ from kvstore.http.access import Page, page_within
 from kvstore.http.answers import Answer, Problem, json_answer
 from kvstore.http.dispatch import Visit
 from kvstore.paths import value_members
-from kvstore.storage.ballot import unix_ms_of, version_text
+from kvstore.storage.ballot import version_text
 from kvstore.storage.record import is_intent
 from kvstore.told import rfc3339
 
@@ -51,7 +51,7 @@ def _copies(visit: Visit) -> Copies:
 
 
 def _key(one: Compared) -> dict[str, Any]:
-    replicas = [_replica(copy) | {"behind": copy.node in one.behind} for copy in one.copies]
+    replicas = [_replica(copy) | {"behind": copy in one.behind} for copy in one.copies]
     return {"key": one.key.decode(), "partition": one.partition, "agreement": one.agreement, "replicas": replicas}
 
 
@@ -60,7 +60,7 @@ def _replica(copy: Copy) -> dict[str, Any]:
     if copy.entry is None:
         return told
     record = copy.entry.record
-    told |= {"version": version_text(record.origin), "written_at": rfc3339(unix_ms_of(record.origin))}
+    told["version"] = version_text(record.origin)
     if record.expires_at_ms:
         told["expires_at"] = rfc3339(record.expires_at_ms)
     if copy.state == "value" and not is_intent(record):

@@ -7,6 +7,7 @@ import re
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from pathlib import Path
 from typing import Any
 from urllib.parse import urlencode
 
@@ -14,7 +15,7 @@ import pytest
 from playwright.sync_api import Browser, Locator, Page, expect, sync_playwright
 
 from tests.cluster.client import Answer, Client, kv_path, until_ok
-from tests.cluster.harness import wait_until
+from tests.cluster.harness import ClusterHarness, wait_until
 from tests.cluster.links import Links
 from tests.kvstore.verify.test_timeline import CHROMIUM, needs_chromium
 
@@ -27,7 +28,7 @@ ODD_KEY = f"app/../{MARKUP}?#%+&" + "long" * 30
 VALUES = {ODD_KEY: MARKUP.encode(), "app/binary": b"\xff\x00\x01", "app/large": "€".encode() * 300_000, "secret": b"s"}
 
 
-def ask(cluster: Links, method: str, path: str, body: Any = None, **headers: str) -> Answer:
+def ask(cluster: ClusterHarness, method: str, path: str, body: Any = None, **headers: str) -> Answer:
     headers = {"Authorization": f"Bearer {ROOT}", "Content-Type": "application/json"} | headers
     with closing(Client(cluster.http_address("n1"))) as client:
         return client.call(method, path, json.dumps(body).encode() if isinstance(body, dict) else body, headers)
@@ -154,14 +155,15 @@ def test_levels_are_tried_while_nodes_are_away(page: Page, cluster: Links) -> No
     follow(page, "Requests")
     expect(page.locator("td:first-child")).to_contain_text(["strong put", "weak put"])
     cluster.heal()
-    put(cluster, "healed", b"")
+    put(cluster, "console/try", b"the same everywhere")
 
 
-def test_a_change_of_members_is_followed_to_its_end(page: Page, cluster: Links) -> None:
-    sign_in(page)
-    follow(page, "Placement")
-    expect(page.locator(".strip .first, .strip .replica")).to_have_count(64 * 3)
-    until_ok(lambda: ask(cluster, "POST", "/v1/cluster/replicas", {"replicas": 2}))
-    until_ok(lambda: ask(cluster, "POST", "/v1/cluster/commit"))
-    expect(card(page, "replicas 2")).to_be_visible()
-    expect(page.locator(".strip .first, .strip .replica")).to_have_count(64 * 2)
+def test_a_join_is_followed_to_its_end_where_no_token_is_needed(browser: Browser, tmp_path: Path) -> None:
+    with ClusterHarness(tmp_path, 1, replicas=1) as cluster, browser.new_page() as page:
+        guest = cluster.add()
+        until_ok(lambda: ask(cluster, "POST", "/v1/cluster/join", {"name": guest}))
+        page.goto(cluster.url("n1", "/ui/#placement"))
+        expect(page.locator(".strip").first.locator(".first")).to_have_count(64)
+        until_ok(lambda: ask(cluster, "POST", "/v1/cluster/commit"))
+        expect(card(page, "The last change is done: join n2")).to_be_visible()
+        expect(page.locator(".strip").last.locator(".first")).to_have_count(32)

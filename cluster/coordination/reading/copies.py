@@ -15,12 +15,12 @@ from kvstore.cluster.link.transport import ask
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.protocol.intents import visible
 from kvstore.cluster.protocol.messages import Answer, Held, Read, Scan, Scanned, Unfit
-from kvstore.storage.ballot import unix_ms_of
 from kvstore.storage.engine import ScanEntry
 from kvstore.storage.keyspace import partition_of
 
-UNDER_WAY_MS = 1_000
-"""A write that is younger may just not have reached all replicas yet."""
+SECOND_LOOK_S = 0.25
+"""A replica that is behind gets so long for a write that is on its way. A version's age does not tell whether one is:
+its ballot may have been prepared a minute before."""
 
 State = Literal["value", "deleted", "expired", "absent", "unfit", "unreachable"]
 Agreement = Literal["same", "changing", "different", "unknown"]
@@ -50,8 +50,8 @@ class Compared(NamedTuple):
     key: bytes
     partition: int
     copies: list[Copy]
-    behind: list[str]
-    """The nodes that would show a reader something else than the one with the highest ballot does."""
+    behind: list[Copy]
+    """Those that would show a reader something else than the one with the highest ballot does."""
     agreement: Agreement
 
 
@@ -63,17 +63,20 @@ class ComparedPage(NamedTuple):
     unheard: tuple[str, ...]
 
 
-def compare(key: bytes, partition: int, copies: list[Copy], now_ms: int) -> Compared:
+def compare(key: bytes, partition: int, copies: list[Copy]) -> Compared:
     """Deleted, expired and absent are the same to readers, and so they are here."""
     versions = {copy.entry.record.ballot: copy.version for copy in copies if copy.entry is not None}
     newest = max(versions, default=0)
-    behind = [copy.node for copy in copies if copy.is_heard and copy.version != versions.get(newest)]
-    agreement: Agreement
+    behind = [copy for copy in copies if copy.is_heard and copy.version != versions.get(newest)]
     if behind:
-        agreement = "changing" if now_ms - unix_ms_of(newest) < UNDER_WAY_MS else "different"
-    else:
-        agreement = "same" if all(copy.is_heard for copy in copies) else "unknown"
-    return Compared(key, partition, copies, behind, agreement)
+        return Compared(key, partition, copies, behind, "changing")
+    return Compared(key, partition, copies, [], "same" if all(copy.is_heard for copy in copies) else "unknown")
+
+
+def confirm(first: Compared | None, second: Compared) -> Compared:
+    """The second look. Replicas differ where one was behind at both, and has not moved in between."""
+    is_stuck = first is not None and any(copy in first.behind for copy in second.behind)
+    return second._replace(agreement="different") if is_stuck else second
 
 
 class Copies:
@@ -84,6 +87,13 @@ class Copies:
 
     async def of_key(self, key: bytes, timeout_s: float) -> Compared:
         """With their values; of a key that a transaction holds, those from before it."""
+        first = await self._look_at_key(key, timeout_s / 2)
+        if not first.behind:
+            return first
+        await asyncio.sleep(SECOND_LOOK_S)
+        return confirm(first, await self._look_at_key(key, timeout_s / 2))
+
+    async def _look_at_key(self, key: bytes, timeout_s: float) -> Compared:
         topology, now_ms = self._topology(), self._context.clock.wall_ms()
         partition = partition_of(key, topology.partitions)
         answers = await self._ask(topology.homes[partition], Read(key, value=True), timeout_s)
@@ -92,12 +102,21 @@ class Copies:
             record = visible(answer.record) if isinstance(answer, Held) else None
             entry = ScanEntry.of(key, record, values=True) if record is not None and record.origin else None
             copies.append(_copy(topology.name_of(slot), answer, entry, now_ms))
-        return compare(key, partition, copies, now_ms)
+        return compare(key, partition, copies)
 
     async def page(self, prefix: bytes, after: bytes, limit: int, timeout_s: float) -> ComparedPage:
         """Of at most `limit` keys of applications, without their values."""
-        topology, now_ms = self._topology(), self._context.clock.wall_ms()
         scan = Scan(prefix, max(after, BEHIND_INTERNAL), limit, values=False)
+        first = await self._look_at_page(scan, timeout_s / 2)
+        suspects = {one.key: one for one in first.keys if one.behind}
+        if not suspects:
+            return first
+        await asyncio.sleep(SECOND_LOOK_S)
+        second = await self._look_at_page(scan, timeout_s / 2)
+        return second._replace(keys=[confirm(suspects.get(one.key), one) for one in second.keys])
+
+    async def _look_at_page(self, scan: Scan, timeout_s: float) -> ComparedPage:
+        topology, now_ms = self._topology(), self._context.clock.wall_ms()
         answers = await self._ask(topology.by_slot, scan, timeout_s)
         pages = {slot: answer for slot, answer in answers.items() if isinstance(answer, Scanned)}
         entries = {(slot, entry.key): entry for slot, page in pages.items() for entry in page.entries}
@@ -106,11 +125,13 @@ class Copies:
             partition = partition_of(key, topology.partitions)
             slots = topology.homes[partition]
             copies = [_copy(topology.name_of(slot), answers[slot], entries.get((slot, key)), now_ms) for slot in slots]
-            return compare(key, partition, copies, now_ms)
+            return compare(key, partition, copies)
 
         keys, end = keys_of(pages)
+        if len(keys) > scan.limit:
+            keys, end = keys[: scan.limit], keys[scan.limit - 1]
         unheard = topology.names(slot for slot in answers if slot not in pages)
-        return ComparedPage([*map(compared, keys[:limit])], keys[limit - 1] if len(keys) > limit else end, unheard)
+        return ComparedPage([*map(compared, keys)], end, unheard)
 
     async def _ask(self, slots: Iterable[int], request: Read | Scan, timeout_s: float) -> dict[int, Answer | None]:
         """None of those that seem to be away."""

@@ -4,7 +4,7 @@ const TOKEN = "kvstore-token";
 const PATIENCE_MS = 10_000;
 
 /** How long the node is to wait for other nodes. */
-export const timeout = "3s";
+export const timeout = "4s";
 
 export const token = {
   get: () => sessionStorage.getItem(TOKEN),

@@ -41,7 +41,6 @@ function replicaCard(replica) {
     [`${replica.name} ${STATES[replica.state]} `, replica.behind && badge("bad", "behind")],
     facts({
       Version: replica.version && code(replica.version),
-      Written: replica.written_at && moment(replica.written_at),
       Expires: replica.expires_at && moment(replica.expires_at),
       Size: "size" in replica && size(replica.size),
       Type: replica.content_type && literal(replica.content_type),

@@ -8,7 +8,8 @@ import { live } from "./live.js";
 import { Survey } from "./survey.js";
 
 const PAGE = 100;
-const PAGES_AT_A_TIME = 50;
+const EMPTY_PAGES_MAX = 20;
+const SURVEY_STEP_MS = 3_000;
 const FINDINGS_MAX = 5;
 
 const keyLink = (key) => link("key", { key }, literal(key));
@@ -17,7 +18,8 @@ export function keysPage({ prefix = "", after = "", different }) {
   const text = input({ type: "search", value: prefix });
   const only = input({ type: "checkbox", checked: different === "true" });
   const search = () => (location.hash = address("keys", { prefix: text.value, different: only.checked }));
-  const survey = new Survey(prefix, PAGES_AT_A_TIME);
+  only.onchange = search;
+  const survey = new Survey(prefix, SURVEY_STEP_MS);
   return [
     form(
       search,
@@ -58,7 +60,7 @@ const missing = (unheard) => unheard.length > 0 && p(`Nothing is known of the ke
 async function listing(prefix, after) {
   let page = { keys: [], next: after };
   // A page is empty where all of its keys were deleted lately.
-  for (let pages = 0; pages < PAGES_AT_A_TIME && !page.keys.length && "next" in page; pages++) {
+  for (let pages = 0; pages < EMPTY_PAGES_MAX && !page.keys.length && "next" in page; pages++) {
     page = await get("/v1/replicas", { prefix, after: page.next, limit: PAGE, timeout });
   }
   return [

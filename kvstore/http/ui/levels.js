@@ -40,7 +40,8 @@ export function levelsPage(_, caller) {
     showReplicas(name);
   };
   const levelCard = ([level, meaning]) => {
-    const button = (action) => h("button", { ariaLabel: `${action} ${level}`, onclick: () => run(action, level) }, action);
+    const button = (action) =>
+      h("button", { ariaLabel: `${action} ${level}`, onclick: () => run(action, level) }, action);
     return card("", level, h("div", { className: "row" }, Object.keys(ACTIONS).map(button)), note(meaning));
   };
 
@@ -49,7 +50,7 @@ export function levelsPage(_, caller) {
     live("Members", whoIsUp),
     form(() => {}, field("Key", key), field("Value", value)),
     cards(Object.entries(LEVELS).map(levelCard)),
-    [heading("What happened"), latest, results],
+    [latest, heading("What happened"), results],
     [heading("What each replica holds"), replicas],
   ];
 }
@@ -59,7 +60,8 @@ async function whoIsUp() {
   return [
     p(
       `These are real requests to ${node}. Stop another node, then a second one, and see which levels go on: `,
-      [code("kill -STOP PID"), " stops one, and ", code("kill -CONT PID"), " brings it back."],
+      [code("kill -STOP PID"), " stops one, and ", code("kill -CONT PID"), " brings it back. "],
+      [code("kvstore dev"), " lists the PIDs in ", code("cluster.json"), " in its data folder."],
     ),
     h("p", { className: "row" }, members.map((member) => h("span", {}, `${member.name} `, health(member)))),
   ];

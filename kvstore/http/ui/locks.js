@@ -17,6 +17,7 @@ function standstill({ waiters, waiting, holders }) {
 }
 
 const isStuck = (lock) => standstill(lock) >= STUCK_S;
+const isLineUnknown = (lock) => lock.expires_in === null;
 
 /** The locks that are held, the most suspect first, and a sentence about how many they are. */
 async function held(prefix) {
@@ -38,6 +39,7 @@ export async function lockFindings() {
   const body = [named.map(finding), note(extent), p(link("locks", {}, "Who holds and who waits"))];
   if (stuck.length) return card("bad", `${count(stuck.length, "lock")} may be stuck`, body);
   if (wanted.length) return card("warn", `Clients wait for ${count(wanted.length, "lock")}`, body);
+  if (locks.some(isLineUnknown)) return card("warn", "Not all nodes say who waits", body);
   return card("good", "Nobody waits for a lock", body);
 }
 
@@ -67,7 +69,7 @@ function lockCard(lock) {
     duration(one.held_for),
     `${one.expires_in === null ? "?" : duration(one.expires_in)} of ${duration(secondsOf(one.lease))}`,
     one.renewals ? count(one.renewals, "time") : "never",
-    String(one.fence),
+    literal(String(one.fence)),
   ];
   const waiter = (one, index) => [[`${index + 1}. `, literal(one.owner)], duration(one.waited), one.node];
   const unnamed = lock.waiters - lock.waiting.length;
@@ -77,6 +79,7 @@ function lockCard(lock) {
     lock.permits > 1 && p(`${lock.holders.length} of ${lock.permits} permits are taken.`),
     table(["Holder", "Held for", "Lease left", "Renewed", "Fence"], lock.holders.map(holder)),
     lock.waiting.length > 0 && table(["Waiter", "Has waited", "At node"], lock.waiting.map(waiter)),
+    isLineUnknown(lock) && note("The node that knows who waits has not answered in time."),
     unnamed > 0 && note(`${count(unnamed, "waiter")} not named here.`),
     isStuck(lock) && note("It passes on when its holder releases it, or is stopped and its lease runs out."),
   );

@@ -8,11 +8,11 @@ import { lockFindings } from "./locks.js";
 import { memberFindings, memberTable } from "./members.js";
 import { Survey } from "./survey.js";
 
-/** This page stays open for hours, so it compares few keys at a time. */
-const PAGES_AT_A_TIME = 5;
+/** This page stays open for hours, so it spends little of each refresh on comparing keys. */
+const SURVEY_STEP_MS = 300;
 
 export function overviewPage(_, caller) {
-  const survey = new Survey("", PAGES_AT_A_TIME);
+  const survey = new Survey("", SURVEY_STEP_MS);
   return [
     cards(
       live("Nodes", memberFindings),

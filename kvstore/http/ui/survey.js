@@ -10,19 +10,20 @@ const newPass = () => ({ after: "", keys: [], different: 0, compared: 0, unheard
 
 export class Survey {
   #prefix;
-  #pagesAtATime;
+  #stepMs;
   #pass = newPass();
   #finished = null;
 
-  constructor(prefix, pagesAtATime) {
+  constructor(prefix, stepMs) {
     this.#prefix = prefix;
-    this.#pagesAtATime = pagesAtATime;
+    this.#stepMs = stepMs;
   }
 
-  /** Goes on for a bit. Gives the last whole pass, or the one under way where that has found more. */
+  /** Goes on for one step. Gives the last whole pass, or the one under way where that has found more. */
   async advance() {
     const pass = this.#pass;
-    for (let pages = 0; pages < this.#pagesAtATime && !pass.isWhole; pages++) await this.#compare(pass);
+    const until = performance.now() + this.#stepMs;
+    while (!pass.isWhole && performance.now() < until) await this.#compare(pass);
     if (pass.isWhole) [this.#finished, this.#pass] = [pass, newPass()];
     return this.#finished && this.#finished.different >= pass.different ? this.#finished : pass;
   }
