@@ -18,7 +18,7 @@ from kvstore.cluster.protocol.messages import Answer, Held, Read, Scan, Scanned,
 from kvstore.storage.engine import ScanEntry
 from kvstore.storage.keyspace import partition_of
 
-SECOND_LOOK_S = 0.25
+SECOND_LOOK_S = 0.5
 """A replica that is behind gets so long for a write that is on its way. A version's age does not tell whether one is:
 its ballot may have been prepared a minute before."""
 

@@ -29,6 +29,7 @@ function roleOf(name, { replicas, arriving }) {
 
 async function partitionMap() {
   const [{ members, n }, { partitions }] = await Promise.all([get("/v1/cluster"), get("/v1/cluster/homes")]);
+  if (!partitions.length) return note("This node is no member of a cluster yet, and holds nothing.");
   const row = (member) => {
     const roles = partitions.map((partition) => roleOf(member.name, partition));
     const having = (role) => roles.filter((one) => one === role).length;
