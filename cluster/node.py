@@ -20,7 +20,6 @@ from kvstore.cluster.clock import Clock
 from kvstore.cluster.coordination.coordinator import Coordinator
 from kvstore.cluster.coordination.drive import BUDGET_SHARE, Context
 from kvstore.cluster.coordination.reading.at_least import read_at_least
-from kvstore.cluster.coordination.reading.copies import Copies
 from kvstore.cluster.coordination.reading.listing import Listing
 from kvstore.cluster.coordination.writing.company import Company
 from kvstore.cluster.coordination.writing.forwarding import Forwards
@@ -209,7 +208,6 @@ class ClusterNode:
         self.context.submit = self.coordinator.submit_one
         self._succession = Succession(self.context, self.primary, self.coordinator.submit, topology, slot, tasks)
         self.page = Listing(self.context, self.coordinator.read, topology, slot).page
-        self.copies = Copies(self.context, topology)
         self.write, self.begin_write = self.coordinator.write, self.coordinator.begin_write
         self.begin_writes, self.begin_read = self.coordinator.begin_writes, self.coordinator.begin_read
         self.locks = ClusterLocks(

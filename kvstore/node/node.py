@@ -340,7 +340,7 @@ class Node:
     @property
     def copies(self) -> Copies:
         """See Backend."""
-        return self._cluster.copies
+        return Copies(self._cluster.context, lambda: self._membership.topology)
 
     async def versions(self, key: bytes, timeout_s: float) -> Mapping[str, int | Unreachable | None]:
         """See Backend."""
