@@ -126,7 +126,7 @@ def test_a_chain_of_backups_fills_a_cluster_of_another_size(
                 with new.lock("job") as anew:
                     new.put("fenced", "2", fence=anew)
         assert new_cli("restore", files[2], str(aside)).code == 4
-        assert new.get("fenced") == b"2"
+        assert new.get("fenced").value == b"2"
 
 
 async def test_a_restore_that_broke_off_goes_on_and_passes_clocks_that_were_ahead(
