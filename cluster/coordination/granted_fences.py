@@ -8,6 +8,7 @@ remembers no more, gets to the key, and the key decides, unless it is from befor
 
 from __future__ import annotations
 
+import asyncio
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable
 
@@ -35,11 +36,13 @@ class GrantedFences:
         if fence in self._granted:
             self._granted.move_to_end(fence)
             return None
+        deadline_s = asyncio.get_running_loop().time() + timeout_s
         if not isinstance(value := await self._value(lock_key(fence.lock), timeout_s), bytes | None):
             return value
         state = decode(value)
         if fence.number not in state.recent:
-            if not isinstance(value := await self._value(RESTORE_KEY, timeout_s), bytes | None):
+            left_s = max(deadline_s - asyncio.get_running_loop().time(), 0.001)
+            if not isinstance(value := await self._value(RESTORE_KEY, left_s), bytes | None):
                 return value
             if fence.number < (restored := Mark.decode(value).fence):
                 return BadFence(restored, is_before_restore=True)

@@ -36,6 +36,11 @@ LOOK_S, INSIST_S = 0.05, 0.25
 """Between two looks at a note, and between two tries to end one."""
 _KEY = re.compile("[ -~]{1,255}")
 _WORTH_ANOTHER_TRY = (401, 503, 507)
+_CHOSEN = (
+    "level reads_needed writes_needed timeout_s ttl_ms prefix after limit values versions partition key at_least "
+    "newer_than keep_ttl idempotency by min max all"
+)
+"""What a fingerprint has of a Choice. Fixed: a node of another version must know the request again."""
 
 Serve = Callable[[Visit], Awaitable[Answer]]
 
@@ -79,9 +84,8 @@ def remembered(serve: Serve, body_bytes_max: int) -> Serve:
             return await serve(visit)
         visit.body = await visit.read(body_bytes_max)
         target = head.method, head.raw_path.partition("?")[0], head.headers.get("KV-Lock-Token")
-        once = once_of(
-            visit, (ascii(target), replace(visit.choice, timeout_s=0, reads_needed=0, writes_needed=0), visit.body)
-        )
+        choice = replace(visit.choice, timeout_s=0, reads_needed=0, writes_needed=0)
+        once = once_of(visit, (ascii(target), {name: getattr(choice, name) for name in _CHOSEN.split()}, visit.body))
         assert once is not None
         memory = _Memory(visit, once)
         return await memory.claim() or await memory.keep(serve)

@@ -2,11 +2,19 @@
 
 from __future__ import annotations
 
+import lzma
+from pathlib import Path
+
+from kvstore.client.facade import Client
+from kvstore.cluster.clock import SystemClock
 from kvstore.cluster.link.frames import Replies, Requests, decode_replies, decode_requests
 from kvstore.cluster.protocol import edits, intents
 from kvstore.cluster.protocol import watch_messages as watch
 from kvstore.cluster.protocol.messages import AskRunning, Forward, Forwarded, Running
 from kvstore.cluster.requests import Fence
+from kvstore.embedded.file_store import FileStore
+from kvstore.sessions import Versions
+from kvstore.storage.ballot import unix_ms_of
 from kvstore.storage.record import Record
 
 OLD, NEW = Record(2, 1, False, b"old", "t"), Record(3, 3, False, b"new", "t")
@@ -59,3 +67,18 @@ def test_intents_and_decisions_are_read_as_they_were_written() -> None:
     assert found == intents.Intent(ATTEMPT, version=3, before=OLD, after=NEW)
     found = intents.decision_of(Record(3, 3, False, decision))
     assert found == intents.Decision(VERDICT, aborted=(4,), kept_until_ms=5, is_needed=True)
+
+
+def test_a_session_is_read_as_it_was_written() -> None:
+    assert Versions("v1.O2W90zQgAAAAAAAAAAc").reserve(b"k") == 7
+
+
+def test_a_file_remembers_its_changes_and_answers(tmp_path: Path) -> None:
+    class Then(SystemClock):
+        def wall_ms(self) -> int:
+            return unix_ms_of(0x03A3627AFD000000)
+
+    (file := tmp_path / "db").write_bytes(lzma.decompress(Path(__file__).with_name("watched.db.xz").read_bytes()))
+    with Client(FileStore(file, clock=Then())) as db, db.watch("", after="2-f2ca5b30") as watch:
+        assert next(iter(watch)).key == "n"
+        assert db.incr("n", 5, idempotency_key="once") == 5
