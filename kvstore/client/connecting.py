@@ -9,8 +9,8 @@ from kvstore.client.arguments import seconds_of
 from kvstore.client.asynchronous import AsyncClient
 from kvstore.client.credentials import Credentials, File
 from kvstore.client.facade import Client
-from kvstore.client.over_http.store import HttpStore
 from kvstore.client.store import TIMEOUT_S
+from kvstore.client.stores import store_at
 from kvstore.client.values import Consistency
 
 
@@ -44,7 +44,7 @@ def connect(
     Raises ValueError for an address that is none, or a file that is of no use. Nothing is sent yet.
     """
     credentials = Credentials.of(os.environ, token=token, token_file=token_file, ca=ca, cert=cert, key=key)
-    store = HttpStore(
+    store = store_at(
         endpoints, credentials, timeout_s=seconds_of("timeout", timeout), routing=routing, idempotent=idempotent
     )
     return Client(store, consistency=consistency)
@@ -65,7 +65,7 @@ def connect_async(
 ) -> AsyncClient:
     """The same for code that awaits: to be used on one event loop, and closed with `async with` or close()."""
     credentials = Credentials.of(os.environ, token=token, token_file=token_file, ca=ca, cert=cert, key=key)
-    store = HttpStore(
+    store = store_at(
         endpoints, credentials, timeout_s=seconds_of("timeout", timeout), routing=routing, idempotent=idempotent
     )
     return AsyncClient(store, consistency=consistency)
