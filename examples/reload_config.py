@@ -27,7 +27,7 @@ def settings(client, prefix):
 
 def operate(client):
     """What somebody does meanwhile, anywhere."""
-    client.put("shop/config/banner", "Sale!", ttl=1)
+    client.put("shop/config/banner", "Sale!", ttl=2)
     for colour in ("red", "yellow", "green"):
         time.sleep(0.3)
         client.put("shop/config/colour", colour)

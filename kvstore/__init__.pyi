@@ -58,5 +58,6 @@ from kvstore.errors import ReadFailed as ReadFailed
 from kvstore.errors import ReadTimedOut as ReadTimedOut
 from kvstore.errors import TooLarge as TooLarge
 from kvstore.errors import Unavailable as Unavailable
+from kvstore.errors import Unsupported as Unsupported
 from kvstore.errors import ValueMismatch as ValueMismatch
 from kvstore.errors import VersionMismatch as VersionMismatch

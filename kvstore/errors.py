@@ -8,6 +8,7 @@ KvstoreError
 │   ├── BadRequest              it can't mean anything; asking again won't help
 │   │   ├── NeedsStrong         a condition or fence at a level that can't keep it
 │   │   ├── BadFence            a fence that the lock never granted, or that can't be read
+│   │   ├── Unsupported         the engine behind the address can't do that
 │   │   └── TooLarge            a value, a batch, a name
 │   ├── NotAllowed              who asked may not
 │   ├── Unavailable             it could not be done now; later, or through another node, it may
@@ -109,6 +110,17 @@ class BadFence(BadRequest):
     """The lock never granted this fence, or it can't be read."""
 
     code = "bad-fence"
+
+
+class Unsupported(BadRequest):
+    """The engine behind the address can't do that: see docs/engines.md."""
+
+    code = "unsupported"
+
+    @property
+    def feature(self) -> str | None:
+        """What it can't do, such as `w` or `ttl`."""
+        return self._known("feature", str)
 
 
 class TooLarge(BadRequest):

@@ -41,6 +41,10 @@ def store_at(
         from kvstore.embedded.file_store import FileStore  # noqa: PLC0415 - only who opens a file pays for SQLite
 
         return FileStore(path_of(texts), timeout_s=timeout_s)
+    if kind_of(texts) == "engine":
+        from kvstore.engines.store import EngineStore  # noqa: PLC0415 - likewise
+
+        return EngineStore(texts, credentials, timeout_s, idempotent or may_repeat, is_patient)
     return HttpStore(
         texts,
         credentials,

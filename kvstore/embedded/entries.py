@@ -11,28 +11,23 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
-
-from msgspec import UNSET
+from functools import partial
+from typing import Any
 
 from kvstore import checks, errors, limits
-from kvstore.client import values
+from kvstore.client import plans, values
 from kvstore.client.arguments import bytes_of
 from kvstore.client.store import Results, Terms
 from kvstore.cluster.levels import Level
-from kvstore.cluster.locks.lock_state import decode, lock_key
-from kvstore.cluster.protocol.changes import OLDEST, Put, Settle, highest_seen
+from kvstore.cluster.locks.lock_state import LockState, decode, lock_key
+from kvstore.cluster.protocol.changes import OLDEST, Put, Settle
 from kvstore.cluster.requests import (
-    ALWAYS,
-    BadFence,
-    Condition,
-    ConditionKind,
-    Conflict,
     Fence,
     ReadRequest,
     WriteRequest,
 )
 from kvstore.errors import KvstoreError, TooLarge
-from kvstore.storage.ballot import NONE, parse_version, unix_ms_of, version_text
+from kvstore.storage.ballot import unix_ms_of, version_text
 from kvstore.storage.engine import CommitFailed, DiskFull, StorageError
 from kvstore.storage.shared_file.errors import EntryDamaged, FileBusy, FileUnusable
 from kvstore.storage.shared_file.transaction import Reading, Writing
@@ -63,21 +58,21 @@ def step_of(operation: values.Operation, level: Level) -> WriteRequest | ReadReq
     """The operation as the cluster's own functions take it, checked. Raises BadRequest."""
     key, value, content_type, ttl_ms = checks.key(operation.key.encode()), None, "", 0
     if isinstance(operation, values.Get):
-        return ReadRequest(key, level, _N, 0.0, fence_of(operation.fence, level, "read"))
+        return ReadRequest(key, level, _N, 0.0, plans.fence_of(operation.fence, level, "read"))
     if isinstance(operation, values.Put):
         value = bytes_of(operation.value)
         checks.value_size(len(value), limits.VALUE_BYTES_MAX)
         content_type = checks.content_type(operation.content_type or limits.DEFAULT_CONTENT_TYPE)
         ttl_ms = 0 if operation.ttl is None else checks.ttl_ms(operation.ttl * 1000)
-    condition = checks.condition(condition_of(operation.if_match), level)
-    fence = fence_of(operation.fence, level, "written")
+    condition = checks.condition(plans.condition_of(operation.if_match), level)
+    fence = plans.fence_of(operation.fence, level, "written")
     return WriteRequest(key, value, content_type, level, _N, 0.0, condition, ttl_ms, fence)
 
 
 def steps_of(operations: Sequence[values.Operation], level: Level) -> list[Step]:
     """Those of a batch, each checked for itself. Raises TooLarge where there is too much of them."""
     checks.operations(len(operations))
-    check_size(operations)
+    plans.check_size(operations)
     steps: list[Step] = []
     for operation in operations:
         try:
@@ -85,41 +80,6 @@ def steps_of(operations: Sequence[values.Operation], level: Level) -> list[Step]
         except KvstoreError as error:
             steps.append(error)
     return steps
-
-
-def check_size(operations: Sequence[values.Step]) -> None:
-    """Of a batch or a transaction. Raises TooLarge."""
-    size = sum(
-        len(bytes_of(one.value)) for one in operations if isinstance(one, values.Put | values.Append | values.GetSet)
-    )
-    if size > (limit := limits.BATCH_BYTES_MAX):
-        raise TooLarge(f"A call has {limit:,} bytes of values at most, not {size:,}; nothing was done.", limit=limit)
-
-
-def condition_of(if_match: object) -> Condition:
-    """Of an operation. Raises BadRequest."""
-    if if_match is UNSET:
-        return ALWAYS
-    if if_match is None:
-        return Condition(ConditionKind.IF_ABSENT)
-    if if_match == "*":
-        return Condition(ConditionKind.IF_EXISTS)
-    return Condition(ConditionKind.IF_VERSION, version_of("if_match", str(if_match)))
-
-
-def version_of(name: str, said: str | None) -> int:
-    """NONE where none is said. Raises BadRequest."""
-    try:
-        return NONE if said is None else parse_version(said)
-    except ValueError as fault:
-        raise checks.bad(name, f"{fault}; give the version as it came") from None
-
-
-def fence_of(fence: values.Fence | values.Fencing | None, level: Level, done: str) -> Fence | None:
-    """Of an operation. done: what it would have, read or written. Raises BadRequest."""
-    if not isinstance(fence, values.Fence):
-        return None
-    return checks.fence(fence.lock.encode(), fence.fence, level, done)
 
 
 # -- what becomes of it ------------------------------------------------------------------------------------------------
@@ -207,16 +167,24 @@ def _read(file: Reading, look: ReadRequest, now_ms: int) -> values.Value | Kvsto
     return values.Value(look.key.decode(), record.value, version, record.content_type, left_s, receipt)
 
 
+def transact(planned: Sequence[plans.Planned], file: Writing, now_ms: int) -> list[Any]:
+    """The result of each step, or only the refusal: what has expired stays deleted either way. Raises EntryDamaged."""
+    sweep(file, now_ms)
+    settle(file, {one.key for one in planned}, now_ms)
+    version, receipt = file.next_version(now_ms), receipt_of(Level.STRONG)
+    results, changed = plans.run(planned, plans.Moment(file.entry, partial(_lock, file), version, now_ms, receipt))
+    for key, record in changed.items():
+        file.put(key, record)
+    return results
+
+
+def _lock(file: Reading, name: str) -> LockState:
+    return decode(file.register(lock_key(name)).value)
+
+
 def never_granted(file: Reading, key: bytes, fence: Fence, done: str) -> KvstoreError | None:
-    """Why the fence is none; one that is too low for the key is called so, whether it was granted or made up."""
-    lock = decode(file.register(lock_key(fence.lock)).value)
-    if lock.may_have_granted(fence.number):
-        return None
-    base = file.header(key)
-    if (seen := highest_seen(base, fence)) > fence.number:
-        version = base.origin if base is not None and base.value is not None else None
-        return refusal_of(Conflict(version, 0, (), fence=seen), done)
-    return refusal_of(BadFence(lock.fence), done)
+    """Why the fence is none, if it is none."""
+    return plans.never_granted(_lock(file, fence.lock), file.header(key), fence, done)
 
 
 def receipt_of(level: Level, age_s: float | None = None) -> values.Receipt:
@@ -242,7 +210,7 @@ def settle(file: Writing, keys: Iterable[bytes], now_ms: int) -> None:
 def page(file: Reading, prefix: bytes, after: bytes | None, limit: int, with_values: bool, now_ms: int) -> values.Page:
     """A part of a listing. Raises Expired where the file is only read, and a value is to be deleted."""
     first = prefix if after is None else max(prefix, after + b"\0")
-    found, is_all = file.scan(first, end_of(prefix), limit, with_values, PAGE_VALUE_BYTES_MAX)
+    found, is_all = file.scan(first, plans.end_of(prefix), limit, with_values, PAGE_VALUE_BYTES_MAX)
     if expired := [listed.key for listed in found if listed.record.is_expired(now_ms)]:
         if not isinstance(file, Writing):
             raise Expired
@@ -268,11 +236,6 @@ def delete_page(prefix: bytes, after: bytes | None, file: Writing, now_ms: int) 
     for entry in found.entries:
         _result(file, step_of(values.Delete(entry.key), Level.STRONG), now_ms)
     return [len(found.entries), found.next]
-
-
-def end_of(prefix: bytes) -> bytes | None:
-    """The first key behind all that begin with the prefix; None where that is the end. A prefix is UTF-8: no 0xff."""
-    return prefix[:-1] + bytes([prefix[-1] + 1]) if prefix else None
 
 
 # -- what the file could not do ----------------------------------------------------------------------------------------

@@ -14,28 +14,27 @@ from typing import Any, TypeVar
 import msgspec
 
 from kvstore import checks
-from kvstore.client import values
+from kvstore.client import plans, values
 from kvstore.client.events import News
 from kvstore.client.store import TIMEOUT_S, Part, Results, Terms
 from kvstore.cluster.clock import Clock, SystemClock
-from kvstore.cluster.locks import lock_state, vote
+from kvstore.cluster.locks import lock_state
 from kvstore.cluster.locks.lock import Lock
 from kvstore.cluster.locks.lock_state import LockState, Wish, lock_key, name_of_lock, token_digest
 from kvstore.cluster.locks.register import MayBeChanged, RegisterError
 from kvstore.cluster.locks.vote import Vote, vote_key
 from kvstore.cluster.protocol.messages import KEY_BYTES_MAX
 from kvstore.cluster.requests import WriteRequest
-from kvstore.embedded import entries, repeats, transactions, watching
+from kvstore.embedded import entries, repeats, watching
 from kvstore.embedded.entries import Expired, storage_error
 from kvstore.embedded.file_register import Attempts, FileRegister, LeaseTimes, LockRegister, Wait, era_of_host
-from kvstore.errors import KvstoreError, LockHeld, OutcomeUnknown, QuorumUnavailable
+from kvstore.errors import KvstoreError, LockHeld, OutcomeUnknown
 from kvstore.limits import LIST_LIMIT_MAX
-from kvstore.storage.ballot import parse_version
 from kvstore.storage.engine import StorageError
 from kvstore.storage.shared_file.file import SharedFile
 from kvstore.storage.shared_file.rows import Cell
 from kvstore.storage.shared_file.transaction import Reading, Writing
-from kvstore.told import lock_lost, rfc3339
+from kvstore.told import lock_lost
 
 T = TypeVar("T")
 
@@ -87,19 +86,12 @@ class FileStore:
 
     async def read(self, what: values.Get, terms: Terms) -> values.Value | None:
         """The value; None where there is none."""
-        least, known = (
-            entries.version_of("at_least", terms.at_least),
-            entries.version_of("newer_than", terms.newer_than),
-        )
+        wanted = plans.Wanted(terms)
         (found,) = await self._carried_out([entries.step_of(what, entries.level_of(terms))], terms)
         if isinstance(found, KvstoreError):
             raise found
         assert not isinstance(found, values.Written)
-        if found is not None and parse_version(found.version) < least:
-            raise QuorumUnavailable(
-                f"The file has nothing as new as version {terms.at_least} of the key: is it another's?"
-            )
-        return found if found is not None and parse_version(found.version) > known else None
+        return wanted.of(found)
 
     async def exists(self, key: str, terms: Terms) -> bool:
         """Whether it has a value."""
@@ -123,9 +115,9 @@ class FileStore:
     async def txn(self, compare: Sequence[values.Compare], steps: Sequence[values.Step], terms: Terms) -> list[Any]:
         """All or nothing."""
         checks.require_strong("change that depends on the value", entries.level_of(terms), "written")
-        planned = transactions.plan(compare, steps)
+        planned = plans.plan(compare, steps)
         is_read = not any(one.edit.writes for one in planned)
-        results = await self._once(planned, partial(transactions.carry_out, planned), terms, is_read=is_read)
+        results = await self._once(planned, partial(entries.transact, planned), terms, is_read=is_read)
         if results and isinstance(results[0], KvstoreError):
             raise results[0]
         return results
@@ -138,14 +130,14 @@ class FileStore:
     async def delete_part(self, prefix: str, after: str | None, terms: Terms) -> Part:
         """Deletes a page, within one transaction."""
         entries.level_of(terms)
-        bounds = _bounds(prefix, after)
+        bounds = plans.bounds(prefix, after)
         deleted, following = await self._once(bounds, partial(entries.delete_page, *bounds), terms)
         return deleted, following
 
     async def page(self, prefix: str, after: str | None, limit: int, terms: Terms, *, with_values: bool) -> values.Page:
         """A part of the keys with this prefix."""
         entries.level_of(terms)
-        first, behind = _bounds(prefix, after)
+        first, behind = plans.bounds(prefix, after)
         count, now_ms = checks.limit(limit), self._clock.wall_ms()
         return await self._settled(
             lambda file: entries.page(file, first, behind, count, with_values, now_ms), terms.timeout_s
@@ -224,7 +216,7 @@ class FileStore:
         """All locks with this prefix that somebody holds."""
         checks.text("prefix", prefix.encode(), KEY_BYTES_MAX, bytes_min=0)
         first = lock_key(prefix)
-        bound = entries.end_of(first)
+        bound = plans.end_of(first)
         assert bound is not None
         shown: list[values.LockInfo] = []
         while True:
@@ -240,12 +232,12 @@ class FileStore:
         """Decides the vote if nobody has."""
         proposal = checks.proposal(checks.owner("candidate", candidate), msgspec.json.encode(value))
         voted = await self._stepped(self._vote(name).propose(proposal, self._deadline(timeout_s)))
-        return _decision(name, voted.decision, voted.is_new)
+        return plans.decision_of(name, voted.decision, voted.is_new)
 
     async def decision(self, name: str, *, timeout_s: float | None) -> values.Decision | None:
         """What the vote decided; None while nothing is."""
         decided = await self._stepped(self._vote(name).decision(self._deadline(timeout_s)), is_read=True)
-        return None if decided is None else _decision(name, decided, False)
+        return None if decided is None else plans.decision_of(name, decided, False)
 
     # ---------------------------------------------------------------------------------------------------------------
 
@@ -308,16 +300,6 @@ class FileStore:
 
     def _deadline(self, timeout_s: float | None) -> float:
         return self.timeout_s if timeout_s is None else timeout_s
-
-
-def _bounds(prefix: str, after: str | None) -> tuple[bytes, bytes | None]:
-    first = checks.text("prefix", prefix.encode(), KEY_BYTES_MAX, bytes_min=0)
-    return first, checks.text("after", after.encode(), KEY_BYTES_MAX) if after else None
-
-
-def _decision(name: str, decision: vote.Decision, is_new: bool) -> values.Decision:
-    winner, decided_at = decision.winner, rfc3339(decision.decided_ms)
-    return values.Decision(name, winner.candidate, msgspec.json.decode(winner.value), is_new, decided_at)
 
 
 def _register_error(error: RegisterError, is_read: bool) -> KvstoreError:

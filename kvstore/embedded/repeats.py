@@ -12,11 +12,10 @@ from typing import Any
 
 import msgspec
 
-from kvstore.client.values import Value, Written
+from kvstore.client import plans
 from kvstore.cluster.protocol.intents import VERDICT_KEPT_MS
 from kvstore.cluster.protocol.room import REGISTER
 from kvstore.embedded.entries import SWEEP_MAX
-from kvstore.errors import KIND_OF_CODE, BadRequest, KvstoreError, NotApplied
 from kvstore.storage.shared_file.rows import Cell
 from kvstore.storage.shared_file.transaction import Writing
 
@@ -35,13 +34,12 @@ def once(idempotency_key: str, asked: object, work: Work, file: Writing, now_ms:
     kept = file.register(_ANSWER + name)
     if kept.value is None:
         results = work(file, now_ms)
-        file.put_register(_ANSWER + name, Cell(msgspec.json.encode([*map(_packed, results)]), fingerprint))
+        file.put_register(_ANSWER + name, Cell(msgspec.json.encode([*map(plans.packed, results)]), fingerprint))
         file.put_register(_until(now_ms + VERDICT_KEPT_MS) + name, Cell())
         return results
     if kept.beside != fingerprint:
-        detail = "This idempotency key came with another call, and nothing was done. Give each call one of its own."
-        raise BadRequest(detail, code="idempotency-key-reused")
-    return [*map(_unpacked, msgspec.json.decode(kept.value))]
+        raise plans.key_reused()
+    return [*map(plans.unpacked, msgspec.json.decode(kept.value))]
 
 
 def _until(unix_ms: int) -> bytes:
@@ -50,16 +48,3 @@ def _until(unix_ms: int) -> bytes:
 
 def _digest(text: str) -> bytes:
     return blake2b(text.encode(), digest_size=_DIGEST_BYTES).digest()
-
-
-def _packed(result: object) -> object:
-    return [result.code, result.detail, result.fields] if isinstance(result, KvstoreError) else result
-
-
-def _unpacked(packed: Any) -> object:
-    match packed:
-        case [code, detail, fields]:
-            return KIND_OF_CODE.get(code, NotApplied)(detail, code=code, **fields)
-        case dict():
-            return msgspec.convert(packed, Value if "value" in packed else Written)
-    return packed

@@ -1,0 +1,1 @@
+"""The client on an existing distributed engine: docs/engines.md. Begin with engine.py, then store.py."""

@@ -1,0 +1,102 @@
+"""Values with their notes, and pages of them."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping, Sequence
+from functools import partial
+
+from kvstore.client.values import Entry, Page
+from kvstore.cluster.clock import SystemClock
+from kvstore.cluster.levels import Level
+from kvstore.engines import layout
+from kvstore.engines.calls import Call, each
+from kvstore.engines.engine import Cell, Engine, Found
+from kvstore.engines.layout import NOTE, RESERVED
+from kvstore.limits import BATCH_BYTES_MAX, LIST_LIMIT_MAX, VALUE_BYTES_MAX
+from kvstore.storage.ballot import version_text
+from kvstore.storage.record import Record
+from kvstore.told import expires_in_s
+
+FIRST_SCAN_KEYS = BATCH_BYTES_MAX // VALUE_BYTES_MAX
+"""Of a page, before anything is known of the size of its values."""
+
+wall_ms = SystemClock().wall_ms
+log = logging.getLogger("kvstore.client")
+
+
+async def records_of(call: Call, cells: Sequence[Cell], beside: Mapping[bytes, Cell]) -> dict[bytes, Record]:
+    """By key. beside: their notes, among others. When another program's value expires, only its lease knows."""
+    noted = [(cell, layout.note_of(cell, beside)) for cell in cells]
+    foreign = {cell.lease for cell, note in noted if cell.lease and not note.expires_at_ms}
+    left_s = await each(partial(call.ask, call.engine.left_s), foreign)
+    ends_ms = {lease: wall_ms() + int(seconds * 1000) for lease, seconds in left_s.items()}
+    return {
+        key: Record(revision, revision, False, value, note.content_type, note.expires_at_ms or ends_ms.get(lease, 0))
+        for (key, value, revision, lease), note in noted
+    }
+
+
+async def whole(engine: Engine, first: bytes, end: bytes, *, is_strong: bool = True, at: int = 0) -> Found:
+    """All of first <= key < end, at one revision."""
+    cells: list[Cell] = []
+    while True:
+        found = await engine.scan(first, end, LIST_LIMIT_MAX, is_strong=is_strong, at=at)
+        cells, at = cells + found.cells, found.revision
+        if found.next is None:
+            return Found(cells, at)
+        first = found.next
+
+
+class Listing:
+    """One page of the keys with a prefix."""
+
+    def __init__(self, call: Call, level: Level, prefix: bytes, after: bytes | None) -> None:
+        self._call, self._level, self._is_strong = call, level, level is Level.STRONG
+        first, end = layout.span(prefix)
+        first, (ours, behind) = max(first, (after or b"") + b"\0"), layout.span(RESERVED)
+        self._left = [(low, high) for low, high in ((first, min(end, ours)), (max(first, behind), end)) if low < high]
+        """The spans still to be scanned, on both sides of the reserved one."""
+
+    async def keys(self) -> tuple[list[str], str | None]:
+        """The keys alone, and behind which the next page begins."""
+        keys: list[str] = []
+        while self._left and len(keys) < LIST_LIMIT_MAX:
+            found = await self._call.ask(self._scan, LIST_LIMIT_MAX - len(keys), with_values=False)
+            keys += [cell.key.decode() for cell in self._taken(found)]
+        return keys, keys[-1] if self._left else None
+
+    async def page(self, limit: int, with_values: bool) -> Page:
+        """Values are fetched either way, for their sizes."""
+        entries: list[Entry] = []
+        fitting, size = FIRST_SCAN_KEYS, 1
+        while self._left and (wanted := min(fitting, limit - len(entries))) > 0:
+            found, notes = await self._call.ask(self._scan_with_notes, wanted)
+            records, now_ms = await records_of(self._call, self._taken(found), notes), wall_ms()
+            entries += [_entry(key, record, with_values, now_ms) for key, record in records.items()]
+            size += sum(len(record.value or b"") for record in records.values())
+            fitting = (BATCH_BYTES_MAX - size) * len(entries) // size if entries else fitting
+        return Page(tuple(entries), entries[-1].key if self._left else None, self._call.receipt(self._level))
+
+    async def _scan(self, limit: int, *, with_values: bool) -> Found:
+        return await self._call.engine.scan(*self._left[0], limit, is_strong=self._is_strong, with_values=with_values)
+
+    async def _scan_with_notes(self, limit: int) -> tuple[Found, dict[bytes, Cell]]:
+        found = await self._scan(limit, with_values=True)
+        if not found.cells:
+            return found, {}
+        first, end = NOTE + found.cells[0].key, NOTE + found.cells[-1].key + b"\0"
+        notes = await whole(self._call.engine, first, end, is_strong=False, at=found.revision)
+        return found, {note.key: note for note in notes.cells}
+
+    def _taken(self, found: Found) -> list[Cell]:
+        self._left[:1] = [] if found.next is None else [(found.next, self._left[0][1])]
+        shown = [cell for cell in found.cells if layout.is_shown(cell.key)]
+        if left_out := len(found.cells) - len(shown):
+            log.warning("%d keys of %s are left out: not UTF-8, too long, or with a NUL", left_out, self._call.name)
+        return shown
+
+
+def _entry(key: bytes, record: Record, with_value: bool, now_ms: int) -> Entry:
+    version, size, value = version_text(record.origin), len(record.value or b""), record.value if with_value else None
+    return Entry(key.decode(), version, size, record.content_type, value, expires_in_s(record, now_ms))

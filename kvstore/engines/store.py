@@ -1,0 +1,296 @@
+"""EngineStore: any engine as a Store."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from collections.abc import AsyncGenerator, AsyncIterator, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager
+from copy import copy
+from typing import Any
+from weakref import WeakValueDictionary
+
+import msgspec
+
+from kvstore import checks
+from kvstore.client import plans, values
+from kvstore.client.credentials import Credentials
+from kvstore.client.events import News
+from kvstore.client.plans import Planned
+from kvstore.client.store import Part, Results, Terms
+from kvstore.cluster.levels import Level
+from kvstore.cluster.locks import vote
+from kvstore.cluster.locks.lock_state import Wish, token_digest
+from kvstore.cluster.protocol import edits
+from kvstore.engines import layout, locks, watching
+from kvstore.engines.address import engine_at
+from kvstore.engines.batches import Batch
+from kvstore.engines.calls import Call, contended
+from kvstore.engines.engine import Engine, Write
+from kvstore.engines.leases import Leases
+from kvstore.engines.marks import Mark
+from kvstore.engines.reading import Listing, wall_ms
+from kvstore.engines.transactions import Transaction, is_blind, may_change
+from kvstore.errors import BadRequest, KvstoreError, LockHeld, OutcomeUnknown, Unsupported
+from kvstore.told import lock_lost
+
+_left_behind: list[Engine] = []
+"""Engines of a loop that has ended, or of a parent process: collecting them would close what is not ours to close."""
+
+
+class EngineStore:
+    """The engine at an address. The methods are described in client/store.py."""
+
+    def __init__(
+        self, address: Sequence[str], credentials: Credentials, timeout_s: float, idempotent: bool, is_patient: bool
+    ) -> None:
+        """idempotent: whether every write bears a mark (marks.py). is_patient: see Call. Raises ValueError."""
+        self._made_of = address, credentials, timeout_s, idempotent, is_patient
+        self._make, self._address = engine_at(address, credentials)
+        self.timeout_s, self._idempotent, self._is_patient = timeout_s, idempotent, is_patient
+        self._engine: Engine | None = None
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Pickles as what it was made of, for a process that is given it."""
+        return EngineStore, self._made_of
+
+    async def open(self) -> None:
+        """Nothing is sent before the first call."""
+        if self._engine is not None:
+            _left_behind.append(self._engine)
+        self._engine, self._leases = self._make(self._address), Leases()
+        self._loop = asyncio.get_running_loop()
+        self._turns: WeakValueDictionary[bytes, asyncio.Lock] = WeakValueDictionary()
+        self._cleaning: set[asyncio.Task[None]] = set()
+
+    async def close(self) -> None:
+        """Closes the connections, once the lines of locks are left."""
+        if self._engine is None:
+            return
+        if self._loop is not asyncio.get_running_loop():
+            _left_behind.append(self._engine)
+            return
+        while self._cleaning:
+            await asyncio.wait(self._cleaning)
+        await self._engine.close()
+
+    # -- keys and values -------------------------------------------------------------------------------------------
+
+    async def read(self, what: values.Get, terms: Terms) -> values.Value | None:
+        """The value; None where there is none."""
+        wanted = plans.Wanted(terms)
+        (found,) = await self._carried_out([plans.alone(what, self._level(terms))], terms)
+        return wanted.of(found)
+
+    async def exists(self, key: str, terms: Terms) -> bool:
+        """Whether it has a value."""
+        return await self.read(values.Get(key), terms) is not None
+
+    async def write(self, what: values.Put | values.Delete, terms: Terms) -> values.Written:
+        """Puts or deletes."""
+        written: values.Written
+        if isinstance(what, values.Put) and what.keep_ttl:
+            (written,) = await self.txn([], [what], terms)
+        else:
+            (written,) = await self._carried_out([plans.alone(what, self._level(terms))], terms)
+        return written
+
+    async def edit(self, what: values.Edit, terms: Terms) -> Any:
+        """A transaction of one step."""
+        return (await self.txn([], [what], terms))[0]
+
+    async def txn(self, compare: Sequence[values.Compare], steps: Sequence[values.Step], terms: Terms) -> list[Any]:
+        """All or nothing."""
+        checks.require_strong("change that depends on the value", self._level(terms), "written")
+        return await self._carried_out(plans.plan(compare, steps), terms)
+
+    async def batch(self, operations: Sequence[values.Operation], terms: Terms) -> Results:
+        """One result for each, in order."""
+        level, key = self._level(terms), terms.idempotency_key
+        checks.operations(len(operations))
+        plans.check_size(operations)
+        call = self._call(terms.timeout_s, is_read=all(isinstance(one, values.Get) for one in operations))
+        steps: list[Planned | KvstoreError] = []
+        for operation in operations:
+            try:
+                steps.append(await self._checked(call, plans.alone(operation, level)))
+            except BadRequest as refusal:
+                steps.append(refusal)
+        if key is not None:  # before any part: the key may have come with another call
+            await self._marked(copy(call), Mark(key, ["batch", *map(plans.packed, steps)]), [])
+        return await Batch(call, self._leases, steps, level, key, self._idempotent).results()
+
+    async def page(self, prefix: str, after: str | None, limit: int, terms: Terms, *, with_values: bool) -> values.Page:
+        """A part of the keys with this prefix."""
+        listing = Listing(self._call(terms.timeout_s, is_read=True), self._level(terms), *plans.bounds(prefix, after))
+        return await listing.page(checks.limit(limit), with_values)
+
+    async def count_part(self, prefix: str, after: str | None, terms: Terms) -> Part:
+        """Counts a page."""
+        listing = Listing(self._call(terms.timeout_s, is_read=True), self._level(terms), *plans.bounds(prefix, after))
+        keys, following = await listing.keys()
+        return len(keys), following
+
+    async def delete_part(self, prefix: str, after: str | None, terms: Terms) -> Part:
+        """Deletes a page, as a batch."""
+        level, bounds, call = self._level(terms), plans.bounds(prefix, after), self._call(terms.timeout_s)
+        mark = Mark(terms.idempotency_key, bounds)
+        if mark.is_callers and (found := await call.cell(mark.key)):
+            deleted, following = mark.results(found)
+            return deleted, following
+        keys, following = await Listing(call, Level.STRONG, *bounds).keys()
+        steps = [plans.alone(values.Delete(key), level) for key in keys]
+        results = await Batch(call, self._leases, steps, level, None, self._idempotent).results()
+        if (deleted := sum(isinstance(one, values.Written) for one in results)) < len(keys):
+            detail = f"{deleted:,} keys are deleted, and others may be left. Delete the prefix again."
+            raise OutcomeUnknown(detail, deleted=deleted)
+        if mark.is_callers:
+            call.is_in_doubt = True  # whatever fails now, keys are deleted
+            with call.writing(mark.idempotency_key):
+                await self._marked(call, mark, [deleted, following])
+        return deleted, following
+
+    def changes(self, prefix: str, after: str | None, *, with_values: bool) -> AsyncGenerator[News]:
+        """Whichever program makes them."""
+        return watching.changes(self._call(None, is_read=True), plans.bounds(prefix, None)[0], after, with_values)
+
+    async def _carried_out(self, planned: Sequence[Planned], terms: Terms) -> list[Any]:
+        call = self._call(terms.timeout_s, is_read=not any(step.edit.writes for step in planned))
+        for step in planned:
+            await self._checked(call, step)
+        # A strong read can't fall behind, so a session has nothing to remember.
+        level = Level.STRONG if terms.session is not None or terms.at_least else self._level(terms)
+        transaction = Transaction(call, self._leases, [planned], level, self._mark(planned, terms))
+        async with self._turn(call, {key for key, edit, _ in planned if edit.writes and not is_blind(edit)}):
+            results = await transaction.results()
+        if results and isinstance(results[0], KvstoreError):
+            raise results[0]
+        return results
+
+    async def _checked(self, call: Call, step: Planned) -> Planned:
+        layout.check(step.key)
+        if step.edit.ttl_ms:
+            await self._leases.check(call, step.edit.ttl_ms)
+        return step
+
+    def _mark(self, planned: Sequence[Planned], terms: Terms) -> Mark | None:
+        if terms.idempotency_key is not None:
+            return Mark(terms.idempotency_key, planned)
+        if not self._idempotent or not any(may_change(step.edit) for step in planned):
+            return None
+        for step in planned:
+            match step.edit.action:
+                case edits.Get() | edits.Set(tells_old=True):  # values are not stored a second time unasked
+                    return Mark()
+        return Mark(secrets.token_hex(16), planned, is_new=True)
+
+    async def _marked(self, call: Call, mark: Mark, results: list[Any]) -> list[Any]:
+        """Commits the mark alone, unless it is there. The results that it holds."""
+        while (found := await call.cell(mark.key)) is None:
+            if await call.commit({mark.key: 0}, [mark.write(results, await self._leases.for_marks(call))]):
+                return results
+            self._leases.doubt()
+        return mark.results(found)
+
+    @asynccontextmanager
+    async def _turn(self, call: Call, keys: set[bytes]) -> AsyncIterator[None]:
+        """This client's calls change a key one after the other, rather than spoil each other's tries."""
+        async with AsyncExitStack() as turns:
+            try:
+                async with asyncio.timeout(call.left_s):
+                    for key in sorted(keys):
+                        await turns.enter_async_context(self._turns.setdefault(key, asyncio.Lock()))
+            except TimeoutError:
+                raise contended() from None
+            yield
+
+    # -- locks -----------------------------------------------------------------------------------------------------
+
+    async def acquire(
+        self, name: str, *, owner: str, ttl_s: float, wait_s: float, permits: int, timeout_s: float | None
+    ) -> values.Lease:
+        """Takes the lock. When the call is cancelled, or fails, what may have been granted is given back."""
+        token, call, ttl_ms = secrets.token_hex(24), self._call(timeout_s), checks.lease_ms(ttl_s * 1000)
+        wish = Wish(checks.owner("owner", owner), token_digest(token), ttl_ms, checks.permits(permits))
+        wait = locks.Wait(call, checks.lock_name(name.encode()), wish, checks.wait_s(wait_s * 1000))
+        await self._leases.check(call, ttl_ms)
+        try:
+            grant = await wait.granted()
+        except BaseException as error:
+            leaving = self._loop.create_task(wait.give_up())
+            self._cleaning.add(leaving)
+            leaving.add_done_callback(self._cleaning.discard)
+            if isinstance(error, LockHeld):
+                await asyncio.wait([leaving])
+            raise
+        return values.Lease(name, owner, token, grant.fence, ttl_s)
+
+    async def renew(self, name: str, token: str, *, timeout_s: float | None) -> None:
+        """Begins the lease anew."""
+        call = self._call(timeout_s)
+        if not await call.ask(call.engine.renew, await _lease_of(call, name, token)):
+            raise lock_lost()
+
+    async def release(self, name: str, token: str, *, timeout_s: float | None) -> None:
+        """Gives the lock back, by ending its lease."""
+        call = self._call(timeout_s)
+        lease = await _lease_of(call, name, token)
+        call.is_in_doubt = True  # of any try that fails from here on
+        with call.writing():
+            await call.ask(call.engine.revoke, lease)
+
+    async def lock_info(self, name: str, *, timeout_s: float | None) -> values.LockInfo | None:
+        """The lock as it stands; None where nobody holds it."""
+        key = layout.lock_key(checks.lock_name(name.encode()))
+        return next(iter(await locks.held_below(self._call(timeout_s, is_read=True), key)), None)
+
+    async def locks(self, prefix: str, *, timeout_s: float | None) -> list[values.LockInfo]:
+        """All locks with this prefix that somebody holds."""
+        plans.bounds(prefix, None)
+        return await locks.held_below(self._call(timeout_s, is_read=True), layout.lock_prefix(prefix))
+
+    # -- votes -----------------------------------------------------------------------------------------------------
+
+    async def propose(self, name: str, candidate: str, value: Any, *, timeout_s: float | None) -> values.Decision:
+        """Decides the vote if nobody has."""
+        proposal = checks.proposal(checks.owner("candidate", candidate), msgspec.json.encode(value))
+        key, call, ours = _vote_key(name), self._call(timeout_s), vote.Decision(proposal, wall_ms())
+        with call.writing():
+            while (found := await call.cell(key)) is None:
+                if await call.commit({key: 0}, [Write(key, msgspec.json.encode(ours))]):
+                    return plans.decision_of(name, ours, True)
+        return plans.decision_of(name, layout.decoded(found, vote.Decision), False)
+
+    async def decision(self, name: str, *, timeout_s: float | None) -> values.Decision | None:
+        """What the vote decided; None while nothing is."""
+        found = await self._call(timeout_s, is_read=True).cell(_vote_key(name))
+        return None if found is None else plans.decision_of(name, layout.decoded(found, vote.Decision), False)
+
+    # ---------------------------------------------------------------------------------------------------------------
+
+    def _call(self, timeout_s: float | None, *, is_read: bool = False) -> Call:
+        assert self._engine is not None, "open() comes first"
+        timeout_s = self.timeout_s if timeout_s is None else timeout_s
+        return Call(self._engine, self._address.name, timeout_s, self._is_patient, is_read)
+
+    def _level(self, terms: Terms) -> Level:
+        """Strong unless another is named. Raises BadRequest."""
+        for count, said in (("r", terms.r), ("w", terms.w)):
+            if said is not None:
+                raise Unsupported(
+                    f"{count}={said} is not supported by {self._address.name}, which decides itself how many members "
+                    f"answer; nothing was done. Leave {count} out, and choose a level.",
+                    feature=count,
+                )
+        return Level.STRONG if terms.consistency is None else checks.level(terms.consistency)
+
+
+async def _lease_of(call: Call, name: str, token: str) -> int:
+    place = await call.cell(layout.lock_key(checks.lock_name(name.encode()), token_digest(checks.token(token))))
+    if place is None or place.value != locks.HOLDS:
+        raise lock_lost()
+    return place.lease
+
+
+def _vote_key(name: str) -> bytes:
+    return layout.VOTE + checks.lock_name(name.encode()).encode()
