@@ -43,6 +43,7 @@ def trace_command(choices: Choices, /, *, key: str, write: str | None) -> None:
     The first endpoint that answers is asked. A request that fails is drawn too; a key without a value is no failure.
     """
     from kvstore.client.over_http.nodes import Nodes, Request  # noqa: PLC0415 - see cli/options.py
+    from kvstore.client.over_http.older_nodes import ask_past_older  # noqa: PLC0415
     from kvstore.client.over_http.requests import request_of  # noqa: PLC0415
 
     terms, timeout_s = terms_of(choices), choices.timeout or TIMEOUT_S
@@ -50,7 +51,8 @@ def trace_command(choices: Choices, /, *, key: str, write: str | None) -> None:
     query, headers = {**plain.query, "timeout": duration_text(timeout_s)}, {**plain.headers, HEADER: "true"}
 
     async def traced(nodes: Nodes) -> object:
-        endpoint = (await nodes.ask(Request("GET", WHOAMI, is_timed=False), max(timeout_s, TIMEOUT_S))).endpoint
+        greeting = Request("GET", WHOAMI, is_timed=False)
+        endpoint = (await ask_past_older(nodes, greeting, max(timeout_s, TIMEOUT_S))).endpoint
         request = replace(plain, query=query, headers=headers, only=endpoint, is_timed=False)
         asking = nodes.ask(request, timeout_s + BUDGET_S + 1)
         answer = await (asking if write is None else change(f"the write of {visible(key)!r}", asking))
@@ -63,6 +65,8 @@ def trace_command(choices: Choices, /, *, key: str, write: str | None) -> None:
         _show(key, with_nodes(choices, traced), choices.output)
     except KvstoreError as error:
         if "trace" not in error.fields:
+            if error.status == 404:
+                raise CommandFailed("the node that answered tells no traces: upgrade it, or ask another") from None
             raise
         _show(key, error.fields["trace"], choices.output)
         if error.status != 404:

@@ -15,7 +15,12 @@ EXISTING = click.Path(exists=True, path_type=Path)
 
 @click.command("backup")
 @click.argument("words", nargs=-1, metavar="[FILE | check FILE]")
-@option("--since", type=EXISTING, metavar="FILE", help="Only what changed since that backup, or a folder's newest.")
+@option(
+    "--since",
+    type=NewPath(path_type=Path),
+    metavar="FILE",
+    help="Only what changed since that backup, or a folder's newest.",
+)
 @option("--to", type=NewPath(file_okay=False, path_type=Path), metavar="DIR", help="A folder that rotates.")
 @option("--keep", type=click.IntRange(1), help=f"How many backups stay in that folder. [default: {KEEP}]")
 @option("--every", type=DURATION, help="Go on, and make one so often: 6h, 1d.")
@@ -34,6 +39,8 @@ def backup_command(
     """
     from kvstore.cli.backups import files, saving  # noqa: PLC0415 - help does not pay for them
 
+    if since is not None and since != to:
+        EXISTING.convert(since, None, None)
     if len(words) > 1 and words[0] == "check":
         for word in words[1:]:
             files.check(Path(str(EXISTING.convert(word, None, None))), choices.output)

@@ -59,4 +59,4 @@ def check(path: Path, output: str | None) -> None:
             progress.say(f"kvstore: it can't be restored alone: {missing}")
         for base in bases:
             base.check(checking(progress, base.path))
-    show_fields({**described(backup), "sound": True}, output)
+    show_fields({**described(backup), "sound": True, "restorable": bool(bases) or not backup.head.base}, output)

@@ -38,12 +38,15 @@ def restore_from(choices: Choices, files: Sequence[Path]) -> None:
         for backup in chain:
             backup.check(checking(progress, backup.path))
         total = chain[0].tail.keys if len(chain) == 1 else sum(entry.is_value for entry in entries_of(chain))
+    with failures_told(), Progress() as progress:  # a bar that was full once tells no time that is left
         try:
             ending.run(send())
-        except KvstoreError:
-            if ending.known_of_the_change():
+        except KvstoreError as error:
+            if ending.known_of_the_change() and error.code != "restore-refused":
                 note(f"kvstore: {UNFINISHED}")
             raise
     ending.know("the backup is restored")
+    if not keys:
+        note(f"kvstore: {chain[-1].path} has no keys; if it was made after they were lost, restore an older one")
     moment = described(chain[-1])["moment"]
     show_fields({"files": [str(one.path) for one in chain], "moment": moment, "keys": keys}, choices.output)

@@ -33,6 +33,8 @@ def into_file(choices: Choices, path: Path, since: Path | None) -> None:
 def into_folder(choices: Choices, folder: Path, keep: int, since: Path | None) -> None:
     """Raises the same, and has removed nothing then."""
     with failures_told(), rotation.alone_in(folder):
+        if since and since.samefile(folder) and not rotation.can_build_on(folder, keep):
+            since = None
         backup = _save(choices, lambda moment_ms: folder / rotation.name_of(moment_ms), since)
         gone = rotation.rotate(folder, backup, keep)
     show_fields({**described(backup), "removed": [path.name for path in gone]}, choices.output)

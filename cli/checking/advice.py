@@ -120,5 +120,6 @@ def _start(diagnosis: Diagnosis) -> Step:
 
 
 def _command(name: str, others: Others) -> str:
-    endpoints = ",".join(without_user(member.address) for member in others.members.values())
-    return shlex.join(["kvstore", name, *(["--endpoints", endpoints] if endpoints else [])])
+    endpoints = ",".join(map(without_user, [member.address for member in others.members.values()] or others.named))
+    files = [word for kind, file in others.files.items() for word in (f"--{kind.replace('_', '-')}", file)]
+    return shlex.join(["kvstore", name, *(["--endpoints", endpoints] if endpoints else []), *files])

@@ -36,6 +36,9 @@ class Others:
     versions: dict[bytes, dict[str, str | None]] = field(default_factory=dict)
     """Of damaged keys, by replica: a version, "unreachable", or None for one that holds nothing."""
     notes: list[str] = field(default_factory=list)
+    named: tuple[str, ...] = ()
+    files: dict[str, str] = field(default_factory=dict)
+    """The endpoints and credentials that were given, for the commands that are advised."""
 
     def state_of(self, name: str) -> str:
         """In words; "ready" for a member that can be learned from."""
@@ -48,13 +51,13 @@ class Others:
 
 async def ask_others(diagnosis: Diagnosis, choices: Choices) -> Others:
     """Asks the endpoints that were named, else the members that the folder knows. Silence is no error."""
-    others, topology = Others(), diagnosis.topology
+    others, topology = Others(files=choices.files), diagnosis.topology
+    if choices.endpoints_from is not ParameterSource.DEFAULT:
+        others.named = choices.endpoints
     if topology is not None and not diagnosis.sharers():
         return others
-    endpoints: list[str] = []
-    if choices.endpoints_from is not ParameterSource.DEFAULT:
-        endpoints += choices.endpoints
-    elif topology is not None:
+    endpoints = list(others.named)
+    if not endpoints and topology is not None:
         found = (_endpoint_of(member, topology, choices.credentials.scheme) for member in diagnosis.sharers())
         endpoints += filter(None, await asyncio.gather(*found))
     if endpoints:
@@ -91,6 +94,7 @@ def _sort(sightings: list[Sighting], diagnosis: Diagnosis, others: Others) -> No
                 others.notes.append(f"{one.address} does not answer: {one.ready}")
         elif diagnosis.topology and one.overview.get("cluster_id") != diagnosis.topology.cluster_id:
             others.notes.append(f"{one.address} belongs to another cluster, and does not count.")
+            others.named = ()
         elif one.overview.get("node") == diagnosis.name:
             others.notes.append(f"{diagnosis.name} runs at {one.address} on another folder: don't start it twice.")
         elif is_member(one.overview):

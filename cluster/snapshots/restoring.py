@@ -33,10 +33,12 @@ ENTRIES_MAX, REGISTERS_AT_ONCE = 1_000, 32
 STEP_S, STRAGGLERS_S = 10.0, 3.0
 ALONE_MS = 60_000
 """So long no other backup takes the place of one whose restore has begun, and may have written nothing yet."""
+_ENDED = "Another command has restored all of this backup meanwhile"
+_NOT_BEGUN = "This restore did not begin here: the cluster was emptied since, or the endpoints are of two. Run it again"
 
 
 class Part(Struct, frozen=True, forbid_unknown_fields=True):
-    """Of a restore."""
+    """Of a restore. The first has no entries."""
 
     backup: Annotated[str, Meta(min_length=1, max_length=64)]
     version: Ballot = NONE
@@ -70,6 +72,8 @@ class Restoring:
         if mark.backup == part.backup and mark.is_done and part.is_last and not part.entries:
             return
         if mark.backup != part.backup or mark.is_done:
+            if part.entries or part.is_last:  # to begin with it would pass a part off as the whole
+                raise Refusal(_ENDED if mark.backup == part.backup else _NOT_BEGUN)
             mark = await self._begin(part, mark)
         await self._set_registers(part.entries, mark.fence)
         await self._write([one for one in part.entries if not one.key.startswith(REGISTER)], ballots, mark.fence)

@@ -14,7 +14,7 @@ from itertools import groupby
 from operator import attrgetter
 from pathlib import Path
 
-from kvstore.backup.file import PARTIAL, Backup, BackupError
+from kvstore.backup.file import PARTIAL, SUFFIX, Backup, BackupError
 from kvstore.cluster.snapshots.entries import Entry
 
 LENGTH_MAX = 100
@@ -39,9 +39,17 @@ def chain_of(paths: Sequence[Path]) -> list[Backup]:
 
 
 def _newest_in(folder: Path) -> Backup:
-    if not (found := backups_among(folder.iterdir())):
+    found = backups_among(folder.iterdir())
+    for path in folder.glob(f"[!.]*{SUFFIX}"):
+        if not found or _may_be_newer(path, found[-1].path):
+            Backup(path)  # raises for one that can't be read: an older one must not take its place unnoticed
+    if not found:
         raise BackupError(f"there is no backup in {folder}")
     return found[-1]
+
+
+def _may_be_newer(path: Path, other: Path) -> bool:
+    return path.name > other.name or path.stat().st_mtime > other.stat().st_mtime
 
 
 def _base_of(backup: Backup, named: Sequence[Backup]) -> Backup:

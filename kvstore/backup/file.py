@@ -8,6 +8,8 @@ So nothing is used before it is checked, and no frame can be lost or moved unnot
 
 from __future__ import annotations
 
+import fcntl
+import glob
 import os
 import zlib
 from collections.abc import Callable, Iterator
@@ -24,7 +26,7 @@ from kvstore.storage.names import sync_path
 
 KIND = b"kvstore backup "
 MAGIC = KIND + b"1\n"
-PARTIAL = ".partial"
+SUFFIX, PARTIAL = ".kvbackup", ".partial"
 FRAME_BYTES, FRAME_BYTES_MAX, ENTRY_BYTES = 1 << 20, 64 << 20, 64
 """A frame ends with the entry that makes it larger than the first; each counts for the last beside key and value."""
 _LOCKS = lock_state.lock_key("")
@@ -99,6 +101,21 @@ def is_backup(path: Path) -> bool:
         return file.read(len(KIND)) == KIND
 
 
+def _partial_for(path: Path) -> tuple[int, str]:
+    """A new file beside it, locked while it is open. Clears away those of writers that were killed."""
+    prefix = f".{path.name:.50}."
+    for left in path.parent.glob(f"{glob.escape(prefix)}*{PARTIAL}"):
+        with suppress(OSError):
+            if is_backup(left):  # an empty one may be about to be locked
+                with left.open("rb") as file:
+                    fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+                    left.unlink()
+    descriptor, name = mkstemp(PARTIAL, prefix, path.parent)
+    with suppress(OSError):  # where there are no locks, nothing is cleared away
+        fcntl.flock(descriptor, fcntl.LOCK_EX)
+    return descriptor, name
+
+
 class Writer:
     """A context manager. The file gets its name in finish(), or never; only its owner may read it. Raises OSError."""
 
@@ -107,7 +124,7 @@ class Writer:
         if path.exists() and not is_backup(path) and (not path.is_file() or path.stat().st_size):
             raise BackupError(f"{path} is there already and is no backup; it was left alone: take another name")
         self._path = path.resolve()
-        descriptor, name = mkstemp(PARTIAL, f".{self._path.name:.50}.", self._path.parent)
+        descriptor, name = _partial_for(self._path)
         self._partial, self._file = Path(name), os.fdopen(descriptor, "wb")
         self._digest, self._bytes, self.tail = sha256(), 0, Tail()
         self._entries: list[Entry] = []

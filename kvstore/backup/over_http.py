@@ -14,6 +14,7 @@ from kvstore.backup.file import FRAME_BYTES, Backup, OnProgress, size_of
 from kvstore.backup.pages import Page, Settling
 from kvstore.client.over_http.answers import read
 from kvstore.client.over_http.nodes import Nodes, Request
+from kvstore.client.over_http.older_nodes import ask_past_older
 from kvstore.cluster.snapshots.entries import Entry
 from kvstore.cluster.snapshots.restoring import ENTRIES_MAX, Part
 from kvstore.cluster.snapshots.snapshots import Snapshot
@@ -91,5 +92,5 @@ def _parts(entries: Iterable[Entry]) -> Iterator[tuple[Entry, ...]]:
 async def _post(nodes: Nodes, path: str, body: object, kind: type[T], timeout_s: float) -> T:
     headers = {"Content-Type": "application/json"}
     request = Request("POST", path, {}, headers, msgspec.json.encode(body), may_repeat=True, is_timed=False)
-    answer = await nodes.ask(request, timeout_s)
+    answer = await ask_past_older(nodes, request, timeout_s)
     return read(answer, lambda said: msgspec.json.decode(said.body, type=kind), is_read=path != RESTORE)

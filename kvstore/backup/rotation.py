@@ -8,16 +8,16 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from kvstore.backup.chain import backups_among
-from kvstore.backup.file import PARTIAL, Backup
+from kvstore.backup.chain import LENGTH_MAX, backups_among, chain_of
+from kvstore.backup.file import PARTIAL, SUFFIX, Backup, BackupError
 from kvstore.told import rfc3339
 
-PATTERN = "kvstore-*Z.kvbackup"
+PATTERN = f"kvstore-*Z{SUFFIX}"
 
 
 def name_of(moment_ms: int) -> str:
     """Names sort by time."""
-    return f"kvstore-{rfc3339(moment_ms).replace('-', '').replace(':', '')}.kvbackup"
+    return f"kvstore-{rfc3339(moment_ms).replace('-', '').replace(':', '')}{SUFFIX}"
 
 
 @contextmanager
@@ -35,10 +35,22 @@ def alone_in(folder: Path) -> Iterator[None]:
         os.close(descriptor)
 
 
+def can_build_on(folder: Path, keep: int) -> bool:
+    """Whether its newest chain is sound, and may grow: one that never ends could never go. Raises OSError."""
+    try:
+        for link in (chain := chain_of([folder])):
+            link.check(lambda _: None)
+    except BackupError:
+        return False
+    return len(chain) < min(keep, LENGTH_MAX)
+
+
 def rotate(folder: Path, newest: Backup, keep: int) -> list[Path]:
     """Removes all but so many, and those that any other in the folder builds on; what went. Raises OSError."""
     others = [one for one in backups_among(folder.iterdir()) if one.head != newest.head]
     own = [one for one in others if one.path.match(PATTERN) and one.head.cluster_id == newest.head.cluster_id]
+    if not newest.head.base and not newest.tail.keys:  # a cluster that has lost all needs just those with keys
+        own = list(filter(_is_empty, own))
     gone = []
     for old in own[::-1][keep - 1 :]:
         if all(one.head.base != old.head.name for one in (*others, newest)):
@@ -46,3 +58,9 @@ def rotate(folder: Path, newest: Backup, keep: int) -> list[Path]:
             others.remove(old)
             gone.append(old.path)
     return gone
+
+
+def _is_empty(backup: Backup) -> bool:
+    with suppress(BackupError):
+        return not backup.head.base and not any(entry.is_value for entry in backup.entries())
+    return False

@@ -17,7 +17,7 @@ from kvstore.cluster.protocol.intents import DECISIONS, decision_of
 from kvstore.cluster.protocol.messages import KEY_BYTES_MAX
 from kvstore.cluster.protocol.room import REGISTER, TOKENS_KEY
 from kvstore.cluster.snapshots.asking import Refusal, TooFew
-from kvstore.cluster.snapshots.entries import RESTORE_KEY, Entry
+from kvstore.cluster.snapshots.entries import RESTORE_KEY, Entry, Mark
 from kvstore.cluster.snapshots.restoring import LOCKS, STEP_S, VOTES, Part
 from kvstore.cluster.snapshots.snapshots import Gone
 from kvstore.http.answers import Answer, Problem, json_answer
@@ -49,6 +49,8 @@ async def read(visit: Visit) -> Answer:
     with _reading():
         page, absent = await visit.service.backend.snapshots.page(visit.name, place.after)
     lacks = [f"weak writes that only {name} had, which did not take part" for name in absent]
+    if (mark := page.records.get(RESTORE_KEY)) and not Mark.decode(mark.value).is_done:
+        lacks.append("the keys that an unfinished restore had not written yet")
     shown: tuple[bytes, ...] = ()
     for right, what, prefixes in REGISTERS:
         if visit.caller.rights.allow(right, b""):

@@ -16,12 +16,15 @@ from kvstore import Incr, Put
 from kvstore.backup.chain import chain_of, entries_of
 from kvstore.backup.file import Backup, Head, Writer
 from kvstore.backup.over_http import Reading, restore
-from kvstore.client.over_http.nodes import Nodes
+from kvstore.client.over_http.nodes import Nodes, Request
 from kvstore.cluster.locks.lock_state import RECENT_MAX
 from kvstore.cluster.snapshots.entries import Entry
+from kvstore.paths import RESTORE
 from kvstore.storage.ballot import ballot_of, unix_ms_of, version_text
 from tests.cluster.cli_runner import Cli
 from tests.cluster.harness import ClusterHarness, wait_until
+
+JSON = {"Content-Type": "application/json"}
 
 
 @pytest.fixture
@@ -146,10 +149,14 @@ async def test_a_restore_that_broke_off_goes_on_and_passes_clocks_that_were_ahea
             raise InterruptedError
 
     async with kvstore.connect(lone.endpoints, timeout=30) as client, Nodes(lone.endpoints) as nodes:
+        stray = Request("POST", RESTORE, body=b'{"backup": "ahead", "is_last": true}', headers=JSON, is_timed=False)
+        with pytest.raises(kvstore.KvstoreError, match="did not begin here"):
+            await nodes.ask(stray, 30)
         assert await client.count("") == 0
         with pytest.raises(InterruptedError):
             await restore(nodes, [backup], break_off)
         assert 0 < await client.count("") < 4_500
+        assert "unfinished restore" in cli("backup", str(tmp_path / "half")).err
         assert cli("restore", str(path)).json()["keys"] == await client.count("") == 4_500
         assert (await client.get("04499")).version > version_text(backup.tail.version)
         async with client.lock("job") as lock:
@@ -173,6 +180,36 @@ def test_a_folder_rotates_on_a_schedule_and_loses_nothing_else(lone: ClusterHarn
     assert len(set(folder.iterdir()) - {base, folder / "mine", folder / "notes"}) == 2
     assert chain_of([folder / "mine"])[0].path == base
     assert Cli([])("backup", "check", str(folder)).json()["moment"] == newest["moment"]
+
+
+def test_a_folder_ends_its_chains_outlasts_an_emptied_cluster_and_hides_no_damage(
+    lone: ClusterHarness, tmp_path: Path
+) -> None:
+    cli, folder = Cli(lone.endpoints), tmp_path / "backups"
+    cli("put", "k", "v")
+    made = [cli("backup", "--to", str(folder), "--since", str(folder), "--keep", "2").json() for _ in range(4)]
+    assert [("since" in one, len(one["removed"])) for one in made] == [(False, 0), (True, 0), (False, 0), (True, 2)]
+
+    cli("delete", "k")
+    empty = cli("backup", "--to", str(folder), "--keep", "1").json()
+    assert empty["removed"] == []
+    assert "has no keys" in cli("restore", str(folder)).err
+
+    Path(empty["file"]).write_bytes(b"")
+    assert cli("restore", str(folder)).code == 9
+    Path(made[2]["file"]).unlink()
+    assert cli("backup", "check", made[3]["file"]).json()["restorable"] is False
+
+
+def test_a_writer_clears_away_what_a_killed_one_left_but_not_what_another_writes(tmp_path: Path) -> None:
+    path = tmp_path / "backup[1]"
+    with Writer(path, Head("first", 1)) as first:
+        first.add(Entry(b"k", 1, os.urandom(1 << 20)))
+        (partial,) = tmp_path.iterdir()
+        partial.with_suffix(".killed.partial").write_bytes(partial.read_bytes())
+        with Writer(path, Head("second", 2)):
+            first.finish()
+    assert list(tmp_path.iterdir()) == [path]
 
 
 def test_a_backup_has_only_what_its_token_may_see_and_says_so(tmp_path: Path) -> None:

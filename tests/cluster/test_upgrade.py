@@ -15,6 +15,7 @@ import pytest
 
 import kvstore
 from kvstore.node_process import dying_with
+from tests.cluster.cli_runner import Cli
 from tests.cluster.client import Answer, Client, see_all
 from tests.cluster.forked import Forked
 from tests.cluster.harness import ClusterHarness, clean_environment, wait_until
@@ -91,6 +92,8 @@ def test_the_release_is_upgraded_and_taken_back_until_members_change(cluster: Mi
 
     cluster.swap("n1")
     cluster.swap("n2")
+    older_first = Cli(cluster.endpoints[::-1])
+    assert older_first("backup", str(cluster.folder / "backup")).code == older_first("trace", "old/weak").code == 0
     staged = cluster.change("POST", "replicas", replicas=2)
     refused = cluster.change("POST", "commit") if staged.status == 200 else staged
     assert refused.status == 409, refused

@@ -35,7 +35,7 @@ async function held(prefix) {
 export async function lockFindings() {
   const { locks, extent } = await held("");
   const [stuck, wanted] = [locks.filter(isStuck), locks.filter((lock) => lock.waiters)];
-  const named = wanted.length ? wanted.slice(0, FINDINGS_MAX) : locks.slice(0, 1);
+  const named = wanted.length ? (stuck.length ? stuck : wanted).slice(0, FINDINGS_MAX) : locks.slice(0, 1);
   const body = [named.map(finding), note(extent), p(link("locks", {}, "Who holds and who waits"))];
   if (stuck.length) return card("bad", `${count(stuck.length, "lock")} may be stuck`, body);
   if (wanted.length) return card("warn", `Clients wait for ${count(wanted.length, "lock")}`, body);
