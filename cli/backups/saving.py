@@ -22,7 +22,9 @@ from kvstore.client.over_http.nodes import Nodes
 from kvstore.cluster.clock import SystemClock
 from kvstore.errors import KvstoreError
 
-ATTEMPTS, RETRY_S = 5, 60.0
+ATTEMPTS = 12
+"""One change of members goes through five epochs, and each may end a snapshot."""
+RETRY_S = 60.0
 
 
 def into_file(choices: Choices, path: Path, since: Path | None) -> None:
