@@ -44,6 +44,7 @@ COMMANDS = {
     "export": "kvstore.cli.transfer.commands",
     "backup": "kvstore.cli.backups.commands",
     "restore": "kvstore.cli.backups.commands",
+    "copy": "kvstore.cli.copying.command",
     "status": "kvstore.cli.cluster",
     "top": "kvstore.cli.top.command",
     "cluster": "kvstore.cli.members.commands",

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from kvstore.backup import rotation
 from kvstore.backup.chain import LENGTH_MAX, backups_among, chain_of, differences, entries_of
-from kvstore.backup.file import Backup, BackupError, Head, Writer
+from kvstore.backup.file import Backup, BackupError, Head, Writer, all_but
 from kvstore.backup.over_http import Reading
 from kvstore.cli import ending
 from kvstore.cli.backups.files import checking, described, failures_told
@@ -25,6 +25,8 @@ from kvstore.errors import KvstoreError
 ATTEMPTS = 12
 """One change of members goes through five epochs, and each may end a snapshot."""
 RETRY_S = 60.0
+PathAt = Callable[[int], Path]
+"""Where the backup of that moment goes."""
 
 
 def into_file(choices: Choices, path: Path, since: Path | None) -> None:
@@ -56,23 +58,30 @@ def repeat(make: Callable[[], None], folder: Path, every_s: float) -> None:
             time.sleep(min(every_s, RETRY_S))
 
 
-def _save(choices: Choices, path_at: Callable[[int], Path], since: Path | None) -> Backup:
+def _save(choices: Choices, path_at: PathAt, since: Path | None) -> Backup:
     async def save(chain: Sequence[Backup]) -> Backup:
         async with Nodes(choices.endpoints, choices.credentials) as nodes:
-            for _ in range(ATTEMPTS - 1):
-                try:
-                    return await _write(nodes, path_at, chain, progress)
-                except KvstoreError as error:
-                    if error.code != "snapshot-gone":
-                        raise
-                    progress.say("members have restarted or changed; beginning anew, at a later moment")
-            return await _write(nodes, path_at, chain, progress)
+            return await save_snapshot(nodes, path_at, chain, progress)
 
     with failures_told(), Progress() as progress:
         return ending.run(save(chain_of([since]) if since else []))
 
 
-async def _write(nodes: Nodes, path_at: Callable[[int], Path], chain: Sequence[Backup], progress: Progress) -> Backup:
+async def save_snapshot(
+    nodes: Nodes, path_at: PathAt, chain: Sequence[Backup], progress: Progress, prefix: str = ""
+) -> Backup:
+    """Saves what has changed since the chain, if any. Raises KvstoreError, BackupError, OSError."""
+    for _ in range(ATTEMPTS - 1):
+        try:
+            return await _write(nodes, path_at, chain, progress, prefix)
+        except KvstoreError as error:
+            if error.code != "snapshot-gone":
+                raise
+            progress.say("members have restarted or changed; beginning anew, at a later moment")
+    return await _write(nodes, path_at, chain, progress, prefix)
+
+
+async def _write(nodes: Nodes, path_at: PathAt, chain: Sequence[Backup], progress: Progress, prefix: str) -> Backup:
     def show(share: float) -> None:
         progress.show(f"backup: {share:.0%}, {writer.tail.keys:,} keys", share, 1)
 
@@ -81,10 +90,11 @@ async def _write(nodes: Nodes, path_at: Callable[[int], Path], chain: Sequence[B
         base = _base(chain, path, snapshot.cluster_id)
         with Writer(path, Head(snapshot.name, snapshot.moment_ms, snapshot.cluster_id, *base)) as writer:
             async for entry in differences(entries_of(chain), reading.entries(show)):
-                writer.add(entry)
-            writer.tail.lacks = tuple(sorted(reading.lacks))
+                if entry.key.startswith(prefix.encode()):
+                    writer.add(entry)
+            writer.tail.lacks = (*sorted(reading.lacks), *all_but(prefix))
             backup = writer.finish(checking(progress, path))
-        reading.is_saved = True
+        reading.is_saved = not prefix
     return backup
 
 

@@ -93,6 +93,11 @@ def size_of(entry: Entry) -> int:
     return ENTRY_BYTES + len(entry.key) + len(entry.value or b"") + sum(map(len, entry.fences or ()))
 
 
+def all_but(prefix: str) -> tuple[str, ...]:
+    """Tail.lacks of one that is limited to a prefix."""
+    return (f"all but the keys that begin with {prefix!r}",) if prefix else ()
+
+
 def is_backup(path: Path) -> bool:
     """Whether there is a file that begins like one. Raises OSError."""
     if not path.is_file():

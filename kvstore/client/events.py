@@ -32,3 +32,7 @@ class News(msgspec.Struct, frozen=True):
     events: Sequence[Event]
     is_reset: bool = False
     """Whether others may have been missed."""
+    id: str = ""
+    """What `after` takes to go on from here. A store whose events come in the order of all its writes may give none."""
+    is_current: bool = False
+    """Where there are ids: with these, all is told that was acknowledged before the store was asked for changes."""

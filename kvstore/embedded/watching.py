@@ -29,11 +29,11 @@ async def changes(
     settled: Settled, clock: Clock, prefix: bytes, after: str | None, with_values: bool
 ) -> AsyncGenerator[News]:
     """See Store.changes."""
-    mark = await settled(partial(_begin, clock.wall_ms()))
+    mark = newest = await settled(partial(_begin, clock.wall_ms()))
     if after:
         parts = _ID.fullmatch(after)
         mark = (int(parts[1], 16), int(parts[2], 16)) if parts else (0, 0)
-    yield News(())
+    yield News((), id=_id_of(mark), is_current=mark == newest)
     while True:
         before = mark
         try:
@@ -43,7 +43,11 @@ async def changes(
         if mark == before:
             await asyncio.sleep(LOOK_S)
         else:
-            yield news
+            yield News(news.events, news.is_reset, _id_of(mark), is_current=mark[0] >= newest[0])
+
+
+def _id_of(mark: Mark) -> str:
+    return "{:x}-{:x}".format(*mark)
 
 
 def _begin(now_ms: int, file: Reading) -> Mark:
@@ -69,7 +73,7 @@ def _look(prefix: bytes, with_values: bool, mark: Mark, now_ms: int, file: Readi
     if (found := file.changes.behind(mark, AT_ONCE)) is None:
         return file.changes.last(), News((), is_reset=True)
     events = []
-    for (number, checksum), change in found:
+    for place, change in found:
         if not change.key[0] or not change.key.startswith(prefix):
             continue
         value = change.value if with_values else None
@@ -78,7 +82,5 @@ def _look(prefix: bytes, with_values: bool, mark: Mark, now_ms: int, file: Readi
             if record is None or record.value is None or record.origin != change.version:
                 continue  # a later change tells
             value = record.value
-        events.append(
-            Event(change.key.decode(), change.kind, version_text(change.version), value, f"{number:x}-{checksum:x}")
-        )
+        events.append(Event(change.key.decode(), change.kind, version_text(change.version), value, _id_of(place)))
     return found[-1][0] if found else mark, News(events)

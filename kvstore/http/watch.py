@@ -129,7 +129,7 @@ class Stream(Answer):
         self.wants_values, self._is_chunked = visit.choice.values, visit.head.version == HttpVersion11
         self._sees_all = visit.caller.name is None
         self.watch: Watch | None = None
-        self.is_due = self._is_flowing = self._was_reset = False
+        self.is_due = self._is_flowing = self._was_reset = self._resumes = False
         self._backlog: deque[bytes] = deque()
         self._backlog_bytes = self._quiet_looks = self._slow_looks = 0
         self._why_reset: str | None = None
@@ -142,6 +142,7 @@ class Stream(Answer):
         visit, choice = self._visit, self._visit.choice
         self._connection.become_stream(lambda: self._streams.flush_soon(self))
         after = visit.head.headers.get("Last-Event-ID") or choice.after
+        self._resumes = bool(after)
         self.watch = await visit.service.backend.watch(choice.prefix.encode(), after, self, choice.timeout_s)
         self._keep(f"retry: 500\nid: {self.watch.id()}\n\n".encode())
 
@@ -169,6 +170,8 @@ class Stream(Answer):
     async def _until_ended(self, watch: Watch) -> None:
         try:
             await watch.catch_up(self._has_room)
+            if self._resumes:  # its next id tells the reader that it has caught up: at the next look
+                self._quiet_looks = QUIET_LOOKS - 1
         except Blind as blind:
             self.end(str(blind))
         await self._ended.wait()

@@ -84,7 +84,8 @@ class _Reader:
     """Of server-sent events as nodes write them."""
 
     def __init__(self, after: str) -> None:
-        self.id = after
+        self.id = self._first_id = after
+        """A node repeats the first until it has told all that was missed."""
 
     def read(self, blocks: bytes) -> News:
         """Whole ones. Raises ValueError or KeyError."""
@@ -98,7 +99,7 @@ class _Reader:
                 data = orjson.loads(fields[b"data"])
                 events.append(Event(data["key"], data["kind"], data["version"], _value(data), last_id))
         self.id = last_id
-        return News(events, is_reset)
+        return News(events, is_reset, last_id, is_current=last_id != self._first_id)
 
 
 def _value(data: dict[str, str]) -> bytes | None:

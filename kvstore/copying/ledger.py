@@ -1,0 +1,61 @@
+"""Ledger: which values an unfinished copy has brought to its target.
+
+Listings can't tell a key that the source has deleted meanwhile from one that was always the target's own. This can: it
+has eight bytes of a hash of each key with its value, noted before that is written. Losing it only leaves keys behind.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable
+from hashlib import sha256
+from pathlib import Path
+from tempfile import TemporaryFile
+from typing import IO
+
+from kvstore.copying.pairs import Item
+
+MARK_BYTES, READ_BYTES = 8, 1 << 20
+
+
+class Ledger:
+    """Raises OSError."""
+
+    def __init__(self, *names: str) -> None:
+        """names: what tells this copy from others. Without any it lasts only as long as the process."""
+        self._path = _folder() / sha256(ascii(names).encode()).hexdigest()[:32] if names else None
+        self._file: IO[bytes] = self._path.open("a+b") if self._path else TemporaryFile("a+b")  # noqa: SIM115
+        self._file.truncate(self._file.tell() // MARK_BYTES * MARK_BYTES)  # a full disk may have cut the last
+
+    def note(self, items: Iterable[Item]) -> None:
+        """They are of the source."""
+        self._file.write(b"".join(map(_mark, items)))
+        self._file.flush()
+
+    def among(self, items: Iterable[Item]) -> set[str]:
+        """The keys of those that were noted."""
+        keys = {memoryview(_mark(item)).cast("q")[0]: item.key for item in items}
+        noted: set[int] = set()
+        self._file.seek(0)
+        while len(noted) < len(keys) and (marks := self._file.read(READ_BYTES)):
+            noted |= keys.keys() & memoryview(marks).cast("q")
+        return {keys[mark] for mark in noted}
+
+    def forget(self) -> None:
+        """The copy is complete: from now on all that the target has is its own."""
+        if self._path:
+            self._path.unlink(missing_ok=True)
+
+    def close(self) -> None:
+        """Once."""
+        self._file.close()
+
+
+def _folder() -> Path:
+    folder = Path(os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state"), "kvstore", "copies")
+    folder.mkdir(0o700, parents=True, exist_ok=True)
+    return folder
+
+
+def _mark(item: Item) -> bytes:
+    return sha256(b"%b\0%b" % (item.key.encode(), item.value)).digest()[:MARK_BYTES]
