@@ -27,7 +27,7 @@ class Listed(Protocol):
         ...
 
     async def count(self) -> int:
-        """How many keys that is."""
+        """About how many keys that is."""
         ...
 
 

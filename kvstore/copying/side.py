@@ -39,6 +39,8 @@ class Side:
         """patience_s: how long a step is tried. on_trouble is told why one is tried again."""
         self.store, self.prefix, self.patience_s, self._on_trouble = store, prefix, patience_s, on_trouble
         self._terms = Terms("strong", timeout_s=min(TRY_S, patience_s))
+        self._ttl_s_min = TTL_S_MIN
+        """An engine tells its own when it refuses a shorter one."""
 
     async def glance(self) -> set[tuple[str, str]]:
         """The first keys and their versions. It has no patience: a wrong address is told soon."""
@@ -64,25 +66,31 @@ class Side:
             await self._patiently(partial(self.store.write, Delete(key), self._terms))
 
     async def count(self) -> int:
-        """How many keys it has."""
+        """About how many keys it has: a strong count would cost as much as a pass."""
         total, after = 0, None
         while True:
-            some, after = await self._patiently(partial(self.store.count_part, self.prefix, after, self._terms))
+            some, after = await self._patiently(partial(self.store.count_part, self.prefix, after, Terms("weak")))
             total += some
             if after is None:
                 return total
 
     async def pages(self) -> Pages:
-        """All that it has."""
-        after = None
-        while True:
-            page = await self._patiently(
-                partial(self.store.page, self.prefix, after, LIST_LIMIT_MAX, self._terms, with_values=True)
-            )
-            if items := [_item(one) for one in page.entries if not is_probe(one.key)]:
-                yield items
-            if (after := page.next) is None:
-                return
+        """All that it has. The next page is fetched while one is worked on."""
+        coming, is_last = asyncio.ensure_future(self._page(None)), False
+        try:
+            while not is_last:
+                items, after = await coming
+                if not (is_last := after is None):
+                    coming = asyncio.ensure_future(self._page(after))
+                if items:
+                    yield items
+        finally:
+            coming.cancel()
+
+    async def _page(self, after: str | None) -> tuple[list[Item], str | None]:
+        ask = partial(self.store.page, self.prefix, after, LIST_LIMIT_MAX, self._terms, with_values=True)
+        page = await self._patiently(ask)
+        return [_item(one) for one in page.entries if not is_probe(one.key)], page.next
 
     async def read(self, keys: Sequence[str]) -> dict[str, Item | None]:
         """What they hold: of as many as fit into one answer, and of one at least."""
@@ -93,7 +101,7 @@ class Side:
             for key, result in zip(keys, results, strict=True):
                 if isinstance(result, Value):
                     held[key] = _item(result)
-                elif result is None or (isinstance(result, KvstoreError) and result.code == "bad-key"):
+                elif result is None or _is_no_key(result):
                     held[key] = None
             if not held:
                 raise next(one for one in results if isinstance(one, KvstoreError))
@@ -107,11 +115,14 @@ class Side:
         refused: dict[str, KvstoreError] = {}
 
         async def attempt() -> None:
-            results = await self._sent([*map(_operation, left.values())])
+            ttl_s_min = self._ttl_s_min
+            results = await self._sent([_operation(pair, ttl_s_min) for pair in left.values()])
             failed: list[KvstoreError] = []
             overtaken = []
             for pair, result in zip([*left.values()], results, strict=True):
-                if isinstance(result, REFUSALS):
+                if (shortest_s := _shortest_ttl_s(result)) > ttl_s_min:
+                    self._ttl_s_min = shortest_s
+                elif isinstance(result, REFUSALS):
                     refused[left.pop(pair.key).key] = result
                 elif isinstance(result, errors.ConditionFailed):
                     overtaken.append(pair.key)
@@ -161,15 +172,26 @@ class Side:
             await asyncio.sleep(PAUSE_S)
 
 
+def _is_no_key(result: object) -> bool:
+    """Of a read: the store can't have such a key."""
+    return isinstance(result, errors.BadRequest) and not isinstance(result, errors.TooLarge)
+
+
+def _shortest_ttl_s(result: object) -> float:
+    """Of a write that was refused for a shorter one; else 0."""
+    fields = result.fields if isinstance(result, KvstoreError) else {}
+    return fields.get("limit", 0) if fields.get("feature") == "ttl" else 0
+
+
 def _item(held: Entry | Value) -> Item:
     expires_s = inf if held.expires_in is None else monotonic() + held.expires_in
     return Item(held.key, held.value or b"", held.content_type, expires_s, held.version)
 
 
-def _operation(pair: Pair) -> Put | Delete:
+def _operation(pair: Pair, ttl_s_min: float) -> Put | Delete:
     key, wanted, found = pair
     version = found.version if found else None
     if wanted is None:
         return Delete(key, version)
-    ttl_s = None if wanted.expires_s == inf else max(TTL_S_MIN, round(wanted.expires_s - monotonic(), 1))
+    ttl_s = None if wanted.expires_s == inf else max(ttl_s_min, round(wanted.expires_s - monotonic(), 1))
     return Put(key, wanted.value, version, ttl=ttl_s, content_type=wanted.content_type)
