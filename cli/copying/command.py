@@ -21,7 +21,7 @@ _own_credentials = together(
 @option("--prefix", type=KEY, default="", help="Only the keys that begin so, on both sides.")
 @option("--follow", is_flag=True, help="Go on with what changes. Ctrl-C or SIGTERM brings the rest over and exits 0.")
 @option("--check", "--check-only", "only_checks", is_flag=True, help="Only compare; write nothing.")
-@click.option("--delete", is_flag=True, help="Delete the keys that only TO has.")
+@option("--delete", is_flag=True, help="Delete the keys that only TO has.")
 @option("--timeout", type=DURATION, default="1m", help="How long to wait for a side that has stopped answering.")
 @credentials_options
 @_own_credentials

@@ -52,7 +52,7 @@ class Job:
             try:
                 ending.run(self._run())
             except KvstoreError as error:
-                raise _failed(error, ending.known_of_the_change()) from None
+                raise _failed(error, ending.known_of_the_change(), "a step failed: ") from None
             except OSError as error:
                 if not ending.known_of_the_change():
                     raise
@@ -146,5 +146,5 @@ class Job:
         await running
 
 
-def _failed(error: KvstoreError, advice: str, where: str = "") -> CommandFailed:
+def _failed(error: KvstoreError, advice: str, where: str) -> CommandFailed:
     return CommandFailed(where + "; ".join(filter(None, [in_words(error).rstrip("."), advice])), exit_code_of(error))

@@ -95,7 +95,5 @@ class Follower:
         for pair in pairs:
             self._report.refused.pop(pair.key, None)
         # A time to live may have been renewed by less than counts as a difference.
-        await self._copier.write(
-            [one for one in pairs if one.difference or (one.wanted and one.wanted.expires_s < inf)]
-        )
+        await self._copier.write([one for one in pairs if one.difference or one.has_ttl])
         return {pair.key for pair in pairs}

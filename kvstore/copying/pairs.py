@@ -61,6 +61,11 @@ class Pair(NamedTuple):
         return None
 
     @property
+    def has_ttl(self) -> bool:
+        """At the source."""
+        return self.wanted is not None and self.wanted.expires_s < inf
+
+    @property
     def is_expiring(self) -> bool:
         """Whether it is about to be gone on both sides."""
         return all(one.expires_s < monotonic() + EXPIRY_SLACK_S for one in (self.wanted, self.found) if one)

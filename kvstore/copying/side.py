@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import re
 import secrets
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
 from math import inf
@@ -28,6 +28,8 @@ MAY_PASS = (errors.Unavailable, errors.NoNodeReachable, errors.OutcomeUnknown, e
 REFUSALS = (errors.BadRequest, errors.NotAllowed)
 PROBE, PROBE_TTL_S = ".kvstore-copy-", 60
 GLANCE_KEYS = 100
+EXPIRING_MAX = 200
+"""Of one batch. Each may cost an engine a lease, and lasts longer by the time that it waits for that."""
 is_probe = re.compile(re.escape(PROBE) + "[0-9a-f]{16}$").search
 T = TypeVar("T")
 
@@ -115,11 +117,11 @@ class Side:
         refused: dict[str, KvstoreError] = {}
 
         async def attempt() -> None:
-            ttl_s_min = self._ttl_s_min
-            results = await self._sent([_operation(pair, ttl_s_min) for pair in left.values()])
+            some, ttl_s_min = [*_next_batch(left.values())], self._ttl_s_min
+            results = await self._sent([_operation(pair, ttl_s_min) for pair in some])
             failed: list[KvstoreError] = []
             overtaken = []
-            for pair, result in zip([*left.values()], results, strict=True):
+            for pair, result in zip(some, results, strict=True):
                 if (shortest_s := _shortest_ttl_s(result)) > ttl_s_min:
                     self._ttl_s_min = shortest_s
                 elif isinstance(result, REFUSALS):
@@ -170,6 +172,15 @@ class Side:
                     raise
                 self._on_trouble(error)
             await asyncio.sleep(PAUSE_S)
+
+
+def _next_batch(pairs: Iterable[Pair]) -> Iterator[Pair]:
+    expiring = 0
+    for pair in pairs:
+        expiring += pair.has_ttl
+        if expiring > EXPIRING_MAX:
+            return
+        yield pair
 
 
 def _is_no_key(result: object) -> bool:
