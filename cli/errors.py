@@ -70,7 +70,7 @@ def exit_code_of(error: errors.KvstoreError) -> ExitCode:
 
 def advice_on(error: errors.KvstoreError) -> str:
     """What to do about it on the command line; empty where the error says all."""
-    if isinstance(error, errors.NotAllowed) and error.status != 403:
+    if isinstance(error, errors.NotAllowed) and error.status not in (403, None):  # without one it is an engine's
         return GIVE_A_TOKEN
     if exit_code_of(error) is ExitCode.UNREACHABLE and not re.search("certificate|TLS|HTTPS", error.detail):
         return "name others with --endpoints, or start some on this machine: kvstore dev"

@@ -11,9 +11,11 @@ from urllib.parse import urlsplit
 import click
 
 from kvstore.addresses import Address, without_user
+from kvstore.cli.ending import run
 from kvstore.cli.errors import GIVE_A_TOKEN, ExitCode
-from kvstore.cli.options import Choices, nodes_options
+from kvstore.cli.options import Choices, for_reading, nodes_options
 from kvstore.cli.output import note
+from kvstore.errors import NotAllowed
 from kvstore.readiness import PROBE_TIMEOUT_S, OwnNode, page_of, reason_in
 
 PORTS = {"http": 80, "https": 443}
@@ -29,8 +31,11 @@ def health_command(choices: Choices) -> ExitCode:
     """Exit with 0 when every endpoint is ready for requests. Else with 5, and stderr says which is not, and why.
 
     7 where a token is missing or refused. Beside a node that has its settings in the environment or in KVSTORE_CONFIG,
-    as in its container, it uses that node's certificate and root token.
+    as in its container, it uses that node's certificate and root token. A member of an engine is ready when it answers
+    a strong read.
     """
+    if not choices.is_on_nodes:
+        return _health_of_store(choices)
     code = ExitCode.DONE
     for endpoint in map(without_user, choices.endpoints):
         try:
@@ -45,6 +50,21 @@ def health_command(choices: Choices) -> ExitCode:
         else:
             note(f"{endpoint} is not ready: {reason}")
             code = max(code, ExitCode.NOT_APPLIED)
+    return code
+
+
+def _health_of_store(choices: Choices) -> ExitCode:
+    from kvstore.cli.engines import troubles_of  # noqa: PLC0415 - brings the client
+
+    with for_reading(choices) as chosen:
+        file = chosen.chosen_file()
+        members = chosen.members if file is None else [f"file:{os.path.abspath(file)}"]
+        troubles = run(troubles_of(members, chosen.credentials))
+    code = ExitCode.DONE
+    for member, error in troubles.items():
+        is_refused = isinstance(error, NotAllowed)
+        note(f"{without_user(member)} {'does not say whether it is' if is_refused else 'is not'} ready: {error}")
+        code = max(code, ExitCode.NOT_ALLOWED if is_refused else ExitCode.NOT_APPLIED)
     return code
 
 

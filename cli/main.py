@@ -58,7 +58,7 @@ COMMANDS = {
     "verify": "kvstore.cli.verification.command",
 }
 """Which module holds a command, in the order that help shows them."""
-ON_A_FILE_TOO = ("kvstore.cli.data.", "kvstore.cli.locking.")
+ON_A_FILE_TOO = ("kvstore.cli.data.", "kvstore.cli.locking.", "kvstore.cli.transfer.", "kvstore.cli.health")
 
 
 class LazyGroup(click.Group):
@@ -83,7 +83,7 @@ class LazyGroup(click.Group):
     metavar="LIST",
     default=DEFAULT_ENDPOINTS,
     show_default=False,
-    help="Nodes to ask, by comma. [default: those of `kvstore dev`]",
+    help="Nodes to ask, by comma; or etcd://HOST,HOST, or file:PATH. [default: the nodes of `kvstore dev`]",
 )
 @file_flag
 @credentials_options

@@ -1,4 +1,4 @@
-"""Options that several commands share, the kinds of values they take, and the nodes or the file that they choose.
+"""Options that several commands share, the kinds of values they take, and the store that they choose.
 
 Every option is also an environment variable: `--if-match` is KVSTORE_IF_MATCH, `-r` is KVSTORE_R.
 """
@@ -7,16 +7,17 @@ from __future__ import annotations
 
 import os
 import re
+import tempfile
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from contextlib import contextmanager
-from dataclasses import dataclass, field
+from contextlib import contextmanager, nullcontext
+from dataclasses import dataclass, field, replace
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
 import click
 from click.core import ParameterSource
 
-from kvstore.addresses import parse_endpoints
+from kvstore.addresses import kind_of, parse_endpoints
 from kvstore.cli.ending import run
 from kvstore.cli.errors import GIVE_A_TOKEN
 from kvstore.cli.output import note
@@ -81,7 +82,7 @@ class Choices:
     """What stands before or after any command: whom to ask, and how to show the answer."""
 
     named: str | Sequence[str] = DEFAULT_ENDPOINTS
-    """The nodes, as they were typed."""
+    """The address, as it was typed: of nodes, an engine or a file."""
     output: str | None = None
     """"table", "json", or None for what suits stdout."""
     endpoints_from: ParameterSource = ParameterSource.DEFAULT
@@ -105,33 +106,65 @@ class Choices:
         """Those, and what the environment says. Raises UsageError."""
         from kvstore.client.credentials import Credentials  # noqa: PLC0415
 
-        if self.endpoints_from is ParameterSource.COMMANDLINE and "@" in self.named:
+        if self.endpoints_from is ParameterSource.COMMANDLINE and "@" in self.named and self.kind != "file":
             if re.search(r"\bkvs_[^,\s]*@", str(self.named)):
                 raise click.UsageError(f"--endpoints takes no token, {_SEEN_BY_OTHERS}: {GIVE_A_TOKEN}")
             note("kvstore: others can see a password in --endpoints; give that address in KVSTORE_ENDPOINTS")
         try:
             credentials = Credentials.of(os.environ, **self.files)
-            credentials.check(self._endpoints(credentials.scheme))
+            if self.kind == "cluster":
+                credentials.check(self._endpoints(credentials.scheme))
         except ValueError as fault:
             raise click.UsageError(str(fault)) from None
         return credentials
 
     @property
+    def kind(self) -> Literal["cluster", "file", "engine"]:
+        """What the address names."""
+        return kind_of(self.named)
+
+    @property
+    def is_on_nodes(self) -> bool:
+        """Whether they are kvstore's own. Raises UsageError."""
+        return self.chosen_file() is None and self.kind == "cluster"
+
+    @property
+    def members(self) -> tuple[str, ...]:
+        """An address for each node, or each member of an engine; a file has one. Raises UsageError."""
+        from kvstore.client.stores import members_of  # noqa: PLC0415
+
+        with self.reading_address():
+            return members_of(self.named, self.credentials)
+
+    @property
     def endpoints(self) -> tuple[str, ...]:
-        """The nodes' addresses. Raises UsageError for what is none; who asks no node never looks."""
+        """The nodes' addresses. Raises UsageError for all else; who asks no node never looks."""
+        if self.kind != "cluster":
+            raise _only_for_nodes(self._where, self.members[0].partition(":")[0])
         return self._endpoints(self.credentials.scheme)
 
     def _endpoints(self, scheme: str) -> tuple[str, ...]:
-        try:
+        with self.reading_address():
             return parse_endpoints(self.named, scheme)
+
+    @property
+    def _where(self) -> str:
+        return "KVSTORE_ENDPOINTS" if self.endpoints_from is _ENVIRONMENT else "--endpoints"
+
+    @contextmanager
+    def reading_address(self) -> Iterator[None]:
+        """A ValueError becomes a UsageError that says where the address was given."""
+        try:
+            yield
         except ValueError as fault:
-            where = "KVSTORE_ENDPOINTS" if self.endpoints_from is _ENVIRONMENT else "--endpoints"
-            raise click.UsageError(f"{where}: {fault}") from None
+            may_hold_a_secret = re.search("[@?#]", str(self.named))
+            shown = f" {self.named!r}" if self.kind == "engine" and not may_hold_a_secret else ""
+            raise click.UsageError(f"{self._where}{shown}: {fault}") from None
 
     def chosen_file(self) -> str | None:
-        """The file to work on; None for the nodes. Raises UsageError where both are said in the same place."""
+        """The file to work on, if it is one. Raises UsageError where a file and an address are said in one place."""
         if self.file is None or _SAID[self.endpoints_from] > _SAID[self.file_from]:
-            return None
+            return self.members[0].removeprefix("file:") if self.kind == "file" else None
         if self.endpoints_from is not self.file_from:
             return self.file
         one, other = ("KVSTORE_FILE", "KVSTORE_ENDPOINTS") if self.file_from is _ENVIRONMENT else _BOTH_FLAGS
@@ -143,6 +176,24 @@ _SAID = {ParameterSource.DEFAULT: 0, _ENVIRONMENT: 1, ParameterSource.COMMANDLIN
 """What is said nearer to the command wins."""
 _SEEN_BY_OTHERS = "which would stand in the list of processes and the history of the shell"
 _BOTH_FLAGS = ("--file", "--endpoints")
+_INSTEAD = {
+    "status": "`kvstore health` says whether it answers",
+    "top": "`kvstore health` says whether it answers",
+    "replicas": "`kvstore get KEY -o json` shows a key's version",
+    "trace": "`time kvstore get KEY` shows how long a request takes",
+    "repair": "`kvstore verify` says whether it keeps its promises",
+    "backup": "`kvstore copy FROM TO` copies its keys",
+    "restore": "`kvstore copy BACKUP TO` brings a backup's keys there",
+}
+
+
+def _only_for_nodes(where: str, scheme: str) -> click.UsageError:
+    """Names the command that runs, and what serves in its place."""
+    command = str(click.get_current_context().find_root().invoked_subcommand)
+    named = "a file" if scheme == "file" else f"{scheme}://"
+    advice = "Give the address of a node" if scheme == "file" else "Use that engine's own tools"
+    told = f"`kvstore {command}` works on kvstore's own nodes only, and {where} names {named}; nothing was done."
+    return click.UsageError(f"{told} {_INSTEAD.get(command, advice)}")
 
 
 def variable_of(flag: str) -> str:
@@ -180,7 +231,7 @@ def _name_nodes(context: click.Context, _: click.Parameter, value: str | None) -
 
 
 _endpoints_option = click.option(
-    "--endpoints", metavar="LIST", expose_value=False, callback=_name_nodes, help="Nodes to ask."
+    "--endpoints", metavar="LIST", expose_value=False, callback=_name_nodes, help="Whom to ask."
 )
 
 
@@ -366,30 +417,62 @@ def silence_as_unreachable() -> Iterator[None]:
         raise
 
 
-def with_store(choices: Choices, work: Callable[[Store], Awaitable[Result]], *, is_patient: bool = True) -> Result:
-    """The same with a store: the nodes, or the file that --file names."""
+def with_store(
+    choices: Choices, work: Callable[[Store], Awaitable[Result]], *, is_patient: bool = True, only_reads: bool = False
+) -> Result:
+    """The same with a store: nodes, an engine or a file."""
 
-    async def session() -> Result:
-        store = store_of(choices, is_patient=is_patient)
+    async def session(store: Store) -> Result:
         await store.open()
         try:
             return await work(store)
         finally:
             await store.close()
 
-    return run(session())
+    with for_reading(choices) if only_reads else nullcontext(choices) as chosen:
+        return run(session(store_of(chosen, is_patient=is_patient)))
 
 
-def store_of(choices: Choices, *, is_patient: bool = True) -> Store:
-    """The store of these choices, not yet open. Raises UsageError."""
+@contextmanager
+def for_reading(choices: Choices) -> Iterator[Choices]:
+    """Choices that make no file: in place of one that would be new, an empty one is read, and removed."""
+    file = choices.chosen_file()
+    if file is None or not _would_be_made(file):
+        yield choices
+        return
+    with tempfile.TemporaryDirectory(prefix="kvstore-") as folder:
+        yield replace(choices, named=f"file:{folder}/empty.db", file=None)
+
+
+def _would_be_made(file: str) -> bool:
+    """False, too, where it can't be: the store says why."""
+    from kvstore.storage.shared_file.places import network_of  # noqa: PLC0415
+
+    path = os.path.realpath(file)
+    try:
+        os.stat(path)
+    except FileNotFoundError:
+        return file != ":memory:" and os.access(os.path.dirname(path), os.W_OK) and network_of(path) is None
+    except OSError:
+        pass
+    return False
+
+
+def store_of(choices: Choices, *, routing: bool = False, **how: Any) -> Store:
+    """The store of these choices, not yet open. how: see store_at(); routing pays for many requests only.
+
+    Raises UsageError.
+    """
+    from kvstore.client.stores import store_at  # noqa: PLC0415
+
     file = choices.chosen_file()
     if file is None:
-        from kvstore.client.over_http.store import HttpStore  # noqa: PLC0415
-
-        return HttpStore(choices.endpoints, choices.credentials, routing=False, is_patient=is_patient)  # few requests
+        with choices.reading_address():
+            return store_at(choices.named, choices.credentials, routing=routing, **how)
+    from kvstore.client.store import TIMEOUT_S  # noqa: PLC0415
     from kvstore.embedded.file_store import FileStore  # noqa: PLC0415
 
     try:
-        return FileStore(file)
+        return FileStore(file, timeout_s=how.get("timeout_s", TIMEOUT_S))
     except ValueError as error:
         raise click.UsageError(f"--file: {error}") from error

@@ -6,10 +6,13 @@ Raises ValueError whose text says what would be right; it stands behind the text
 from __future__ import annotations
 
 import ipaddress
+import os
 import re
 from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass
+from typing import Literal
+from urllib.parse import unquote
 
 NAME_CHARACTERS_MAX = 63
 """As a label of a host name: short enough for a header that lists a few of them."""
@@ -23,6 +26,9 @@ _HOST = _NAME_REST | frozenset("_")
 _BETWEEN_ENDPOINTS = re.compile(r"[,\s]+")
 _AROUND_ENDPOINTS = "\"'\ufeff"
 """What a file of settings leaves around a value: quotes, and a byte order mark."""
+_AROUND = " \t\r\n\"'\ufeff"
+_FILE = re.compile(r"file:(?!\d+(,|$))", re.IGNORECASE)  # file:7001 is a host of that name
+_ENGINE = re.compile(r"(?!https?:)[a-z][a-z0-9+.-]*://", re.IGNORECASE)
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,15 +89,36 @@ def parse_address(text: str, port_min: int = 1) -> Address:
     return Address(parse_host(host), int(port))
 
 
+def kind_of(address: str | Iterable[str]) -> Literal["cluster", "file", "engine"]:
+    """By how the address begins; the rest is not checked."""
+    first = str(next(iter(texts_of(address)), "")).lstrip(_AROUND)
+    return "file" if _FILE.match(first) else "engine" if _ENGINE.match(first) else "cluster"
+
+
+def path_of(address: str | Iterable[str]) -> str:
+    """Of `file:PATH`, or of a URL such as `file:///var/app.db`. Raises ValueError."""
+    first, *others = texts_of(address)
+    if others:
+        raise ValueError(f"{first!r} is a file, and stands alone; leave the other addresses out")
+    path = first.strip(_AROUND)[len("file:") :]
+    if path in ("", "//", ":memory:"):
+        raise ValueError(f"{first!r} names no file; write file:PATH, such as file:app.db")
+    return os.path.expanduser(unquote(re.sub("^//(localhost(?=/))?", "", path)) if path.startswith("//") else path)
+
+
+def texts_of(address: str | Iterable[str]) -> list[str]:
+    """One, or several."""
+    return list(address) if isinstance(address, Iterable) and not isinstance(address, str | bytes) else [address]
+
+
 def parse_endpoints(named: str | Iterable[str], scheme: str = "http") -> tuple[str, ...]:
     """Where a client finds nodes, each once, as `http://HOST:PORT`: of a text with commas, or of several texts.
 
     scheme: of those that name none. Raises ValueError where one is no address, or none is left; TypeError for
     what is no text.
     """
-    several = named if isinstance(named, Iterable) and not isinstance(named, str | bytes) else [named]
     found: dict[str, None] = {}
-    for text in several:
+    for text in texts_of(named):
         if not isinstance(text, str):
             raise TypeError(f"a node's address is text, such as 'http://127.0.0.1:7001', not {type(text).__name__}")
         parts = (part.strip(_AROUND_ENDPOINTS) for part in _BETWEEN_ENDPOINTS.split(text))
@@ -120,8 +147,8 @@ def _parse_endpoint(text: str, scheme: str) -> str:
 
 def without_user(endpoint: str) -> str:
     """The same endpoint, to be shown."""
-    scheme, _, rest = endpoint.partition("://")
-    return f"{scheme}://{rest.rpartition('@')[2]}"
+    scheme, slashes, rest = endpoint.partition("://")
+    return scheme + slashes + rest.rpartition("@")[2]
 
 
 def _host_and_port(text: str) -> str:

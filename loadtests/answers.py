@@ -12,6 +12,8 @@ LEVELS = ("eventual", "weak", "strong")
 """Each promises what those before it promise, and more."""
 CONFLICTS = (409, 412)
 RETRY_LATER = (429, 503)
+MEANS = {"not-applied": "not applied", "unknown": "a write may be applied", "none": "nothing to apply"}
+"""By outcome."""
 _LEVEL = re.compile(r"(?:^|[,\s])consistency=(\w+)")
 
 
@@ -65,8 +67,7 @@ def failure_name(answer: Answer, method: str) -> str:
     if answer.status == 0:
         return "connection lost or silent" + ("" if method == "GET" else ": a write may be applied")
     code = answer.problem.get("code", "")
-    means = {"not-applied": "not applied", "unknown": "a write may be applied", "none": "nothing to apply"}
-    outcome = means.get(str(answer.problem.get("outcome")), "")
+    outcome = MEANS.get(str(answer.problem.get("outcome")), "")
     later = "try later" if answer.status in RETRY_LATER and "retry-after" in answer.headers else ""
     said = ", ".join(filter(None, (outcome, later)))
     return f"{answer.status} {code}".strip() + (f": {said}" if said else "")

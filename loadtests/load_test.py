@@ -18,7 +18,9 @@ from locust import LoadTestShape, events
 from locust.env import Environment
 from locust.runners import WorkerRunner
 
+from kvstore.addresses import kind_of, without_user
 from kvstore.client.credentials import VARIABLES, Credentials
+from kvstore.client.stores import members_of
 from kvstore.node_process import dying_with
 from loadtests.judge import Finding, Judge
 from loadtests.nodes import Nodes
@@ -36,7 +38,7 @@ CHECK = "CHECK"
 RUN = "kvstore_run"
 """Under this name the options carry the run's prefix from the master to the workers."""
 OPTIONS: dict[str, tuple[Any, str]] = {
-    "nodes": ("", f"Nodes to spread users over. [default: {DEFAULT_NODES}]"),
+    "nodes": ("", f"Nodes to spread users over; or etcd://HOST,HOST, or file:PATH. [default: {DEFAULT_NODES}]"),
     "no-routing": (False, "Users keep to their own node, and what it can't do itself is handed on."),
     "no-judge": (False, "Measure only: no `kvstore verify` runs beside the load, on keys of its own."),
     "keys": (1000, "Keys that are read and written."),
@@ -90,10 +92,17 @@ class LoadTest:
 
     @property
     def addresses(self) -> list[str]:
-        """--nodes, else --host, else those of `make run`."""
-        told = self.options.nodes or self.environment.host or DEFAULT_NODES
-        bare = [node.strip().rstrip("/") for node in told.split(",") if node.strip()]
-        return [node if "://" in node else f"{self.credentials.scheme}://{node}" for node in bare]
+        """Of each member that --nodes names, else --host, else of the nodes of `make run`. Raises ValueError."""
+        return list(members_of(self._told, self.credentials))
+
+    @property
+    def is_on_nodes(self) -> bool:
+        """Whether they are kvstore's own."""
+        return kind_of(self._told) == "cluster"
+
+    @property
+    def _told(self) -> str:
+        return self.options.nodes or self.environment.host or DEFAULT_NODES
 
     @cached_property
     def credentials(self) -> Credentials:
@@ -146,7 +155,8 @@ class LoadTest:
         if not measured:
             troubles.append("no request was made: this proves nothing")
         elif all(one.failures == one.requests for one in measured):
-            troubles.append(f"not one request succeeded: is there a cluster at {', '.join(self.addresses)}?")
+            shown = ", ".join(map(without_user, self.addresses))
+            troubles.append(f"not one request succeeded: is there a cluster at {shown}?")
         if self.environment.runner.exceptions:
             troubles.append("users raised exceptions; see the log, or the file of exceptions")
         users = [user.__name__ for user in self.environment.user_classes]

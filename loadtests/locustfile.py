@@ -1,7 +1,8 @@
-"""Load on a kvstore cluster, for Locust.
+"""Load on a kvstore cluster, an engine or a file, for Locust.
 
     locust -f loadtests/locustfile.py                                              # web interface, nodes of `make run`
     locust -f loadtests/locustfile.py --nodes http://a:7001,http://b:7001 -u 50 -t 2m --headless
+    locust -f loadtests/locustfile.py --nodes etcd://a,b,c -u 50 -t 2m --headless
     locust -f loadtests/locustfile.py --threshold-profile spike -u 200 -t 10m --headless --csv spike --html spike.html
 
 docs/verification.md#load-tests says more.

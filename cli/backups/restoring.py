@@ -21,7 +21,7 @@ UNFINISHED = "the cluster has only a part of the backup: run the same command ag
 
 def restore_from(choices: Choices, files: Sequence[Path]) -> None:
     """Raises CommandFailed, KvstoreError."""
-    keys = 0
+    keys, endpoints = 0, choices.endpoints  # a wrong address is told before the long check
 
     def on_written(entries: Sequence[Entry]) -> None:
         nonlocal keys
@@ -30,7 +30,7 @@ def restore_from(choices: Choices, files: Sequence[Path]) -> None:
         progress.show(f"restore: {keys:,} of {total:,} keys", keys, total)
 
     async def send() -> None:
-        async with Nodes(choices.endpoints, choices.credentials) as nodes:
+        async with Nodes(endpoints, choices.credentials) as nodes:
             await restore(nodes, chain, on_written)
 
     with failures_told(), Progress() as progress:

@@ -11,10 +11,11 @@ from typing import Literal
 
 import click
 
+from kvstore.addresses import kind_of, path_of
 from kvstore.backup.file import is_backup
 from kvstore.client.credentials import NOBODY, VARIABLES, Credentials
 from kvstore.client.store import Store
-from kvstore.client.stores import kind_of, path_of, store_at
+from kvstore.client.stores import store_at
 from kvstore.embedded.file_store import FileStore
 
 BACKUP_SUFFIXES = (".kvbackup", ".backup", ".kvb")

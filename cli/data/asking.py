@@ -105,7 +105,7 @@ def ask(choices: Choices, work: Callable[[Store, Terms], Awaitable[Result]], cha
 
     try:
         with silence_as_unreachable():
-            return with_store(choices, asked, is_patient=False)
+            return with_store(choices, asked, is_patient=False, only_reads=not changes)
     except KvstoreError as error:
         show_receipt(choices, error.receipt)
         raise

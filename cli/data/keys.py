@@ -111,13 +111,12 @@ def get_command(
     heed_only_the_flag(choices)
     if path is not None:
         refuse_store(path)
-    is_on_nodes = choices.chosen_file() is None
     is_given = context.get_parameter_source("fence") is ParameterSource.ENVIRONMENT
-    if is_given and not is_meant_for_a_read(choices.consistency, os.environ if is_on_nodes else {}):
+    if is_given and not is_meant_for_a_read(choices.consistency, {} if choices.chosen_file() else os.environ):
         fence = None
     least, known = (version.strip('"') if version else None for version in (at_least, newer_than))
     get, terms = Get(key, fence_for(choices, fence)), replace(terms_of(choices), at_least=least, newer_than=known)
-    found, more = _from_nodes(choices, get, terms) if is_on_nodes else (_from_file(choices, get, terms), {})
+    found, more = _from_nodes(choices, get, terms) if choices.is_on_nodes else (_from_store(choices, get, terms), {})
     if found is None:
         raise CommandFailed(f"the value at {visible(key)!r} is no newer than {known}", ExitCode.CONDITION_FAILED)
     show_receipt(choices, found.receipt, found.expires_in)
@@ -146,8 +145,8 @@ def _from_nodes(choices: Choices, get: Get, terms: Terms) -> tuple[Value | None,
     return found, {} if modified is None else {"last_modified": modified}
 
 
-def _from_file(choices: Choices, get: Get, terms: Terms) -> Value | None:
-    """The same of a file."""
+def _from_store(choices: Choices, get: Get, terms: Terms) -> Value | None:
+    """The same of an engine or a file."""
 
     async def work(store: Store, plain: Terms) -> Value | None:
         found = await store.read(checked(get), terms)

@@ -47,8 +47,10 @@ def txn_command(choices: Choices, *, source: str, fence: str | None) -> None:
     said, given = _document(source.removeprefix("@")), fence_for(choices, fence)
     compare = _each("compare", said.compare, lambda members: checked_comparison(_made(Compare, members)))
     steps = [replace(step, fence=step.fence or given) for step in _each("operations", said.operations, _step)]
+    only_reads = all(isinstance(step, Get) for step in steps) and choices.idempotency_key is None
     try:
-        results = ask(choices, lambda store, terms: store.txn(compare, steps, terms), "the transaction")
+        changes = "" if only_reads else "the transaction"
+        results = ask(choices, lambda store, terms: store.txn(compare, steps, terms), changes)
     except KvstoreError as error:
         if "key" in error.fields:
             error.detail = f"at {visible(error.fields['key'])!r}: {error.detail}"

@@ -180,7 +180,7 @@ def leader_command(choices: Choices, *, name: str) -> None:
 
 def _found(choices: Choices, what: str, name: str) -> LockInfo:
     """Raises CommandFailed where nobody holds it."""
-    info = with_store(choices, lambda store: store.lock_info(name, timeout_s=choices.timeout))
+    info = with_store(choices, lambda store: store.lock_info(name, timeout_s=choices.timeout), only_reads=True)
     if info is None:
         raise CommandFailed(f"nobody holds {what} {visible(name)!r}", ExitCode.NOT_FOUND)
     return info
@@ -192,7 +192,7 @@ def _found(choices: Choices, what: str, name: str) -> LockInfo:
 @click.pass_obj
 def list_command(choices: Choices, *, prefix: str) -> None:
     """Show the locks that are held, those whose names start with PREFIX."""
-    infos = with_store(choices, lambda store: store.locks(prefix, timeout_s=choices.timeout))
+    infos = with_store(choices, lambda store: store.locks(prefix, timeout_s=choices.timeout), only_reads=True)
     columns = ("name", "holder", "fence", "lease", "expires_in", "waiters", "permits")
     show_rows("locks", list(map(_fields, infos)), columns, choices.output)
 
@@ -234,7 +234,7 @@ def vote_command(choices: Choices, *, name: str, candidate: str | None, value: s
         decision = store.propose(name, candidate, proposal, timeout_s=choices.timeout)
         return await change(f"proposing {visible(candidate)!r} in the vote {visible(name)!r}", decision)
 
-    decision = with_store(choices, work)
+    decision = with_store(choices, work, only_reads=candidate is None)
     if decision is None:
         told = f"nothing is decided in the vote {visible(name)!r}; who gives a CANDIDATE takes part"
         raise CommandFailed(told, ExitCode.NOT_FOUND)

@@ -262,7 +262,9 @@ def environment_of(ours: Mapping[str, str], choices: Choices, name: str, fence: 
         dropped.update(VARIABLES.values())
     environment = {variable: value for variable, value in ours.items() if variable not in dropped}
     if file is None:
-        environment |= {"KVSTORE_ENDPOINTS": ",".join(choices.endpoints), **choices.credentials.variables()}
+        environment |= {"KVSTORE_ENDPOINTS": ",".join(choices.members), **choices.credentials.variables()}
+    elif choices.kind == "file":
+        environment["KVSTORE_ENDPOINTS"] = f"file:{Path(file).absolute()}"
     else:
         environment["KVSTORE_FILE"] = str(Path(file).absolute())
     if fence is not None:  # where several hold it, that of the later one would shut out the earlier

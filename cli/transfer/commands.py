@@ -23,7 +23,7 @@ import click
 
 from kvstore.cli.ending import run
 from kvstore.cli.errors import CommandFailed, ExitCode, exit_code_of, in_words
-from kvstore.cli.options import DURATION, KEY, LEVELS, Choices, choices_options, option, together
+from kvstore.cli.options import DURATION, KEY, LEVELS, Choices, choices_options, for_reading, option, store_of, together
 from kvstore.cli.output import note, show_fields, visible, wants_json
 from kvstore.cli.progress import Progress
 from kvstore.cli.transfer.source_folder import SourceFile, Stored, Trouble, files_below, read_file
@@ -106,8 +106,8 @@ def export_command(choices: Choices, /, *, folder: Path, **how: Any) -> int:
     DIR/.kvstore-export: copy it along. Files of other keys stay as they are. Run again after an interruption, it leaves
     alone what already is as it should be. Exit code 1 when keys could not be written.
     """
-    with TargetFolder(folder) as target:
-        report = _transferred("export", choices, partial(export_keys, target), **how)
+    with TargetFolder(folder) as target, for_reading(choices) as source:
+        report = _transferred("export", source, partial(export_keys, target), **how)
     return _concluded("export", report, choices)
 
 
@@ -124,11 +124,10 @@ def _transferred(
 ) -> Report:
     """The report of the work, with progress shown."""
     from kvstore.client.asynchronous import AsyncClient  # noqa: PLC0415 - see cli/options.py
-    from kvstore.client.over_http.store import HttpStore  # noqa: PLC0415
 
     progress, began_s = Progress(verb), time.monotonic()
     # Whatever became of a put, the next try puts the same.
-    store = HttpStore(choices.endpoints, choices.credentials, timeout_s=give_up_after, routing=routing, may_repeat=True)
+    store = store_of(choices, timeout_s=give_up_after, routing=routing, may_repeat=True)
 
     async def session() -> Report:
         async with AsyncClient(store, consistency=consistency) as client:

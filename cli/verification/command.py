@@ -95,9 +95,10 @@ def verify_command(
 ) -> int:
     """Say whether a cluster, or a history, keeps the promises.
 
-    Judges a history (--history), or makes one: with --endpoints it loads nodes that run already, for a time and at a
-    rate, and touches nothing but keys, locks and votes of its own; with --local it starts a cluster, kills, pauses and
-    parts its nodes and changes its members while it loads them, and sees that it heals.
+    Judges a history (--history), or makes one: with --endpoints it loads nodes that run already, an engine (etcd://...)
+    or a file:PATH, for a time and at a rate, and touches nothing but keys, locks and votes of its own; with --local it
+    starts a cluster, kills, pauses and parts its nodes and changes its members while it loads them, and sees that it
+    heals.
 
     The first line on stdout is the verdict: valid, violated or undecided. A violation is explained by the fewest
     operations that show it, in words and as a timeline. Exit codes: 0 valid, 9 violated, 1 undecided, or the file is no
@@ -113,7 +114,7 @@ def verify_command(
 
     if local:
         return verify_running(None, choices.output, **wishes)
-    return verify_running(choices.endpoints, choices.output, credentials=choices.credentials, **wishes)
+    return verify_running(choices.members, choices.output, credentials=choices.credentials, **wishes)
 
 
 def _verify_history(

@@ -12,24 +12,32 @@ from pathlib import Path
 from typing import Any
 
 from kvstore.access.rights import Grant, Right, Rights
+from kvstore.addresses import kind_of, without_user
 from kvstore.cli.cluster import ask_each, nobody_among
 from kvstore.cli.ending import run
+from kvstore.cli.engines import troubles_of
 from kvstore.cli.errors import CommandFailed, ExitCode
 from kvstore.cli.output import note, print_table
 from kvstore.cli.progress import Progress
 from kvstore.cli.verification.verdicts import judge_aloud, show_judgement
 from kvstore.client.over_http.nodes import LOOK_TIMEOUT_S, Nodes
-from kvstore.errors import KvstoreError
+from kvstore.client.over_http.requests import transaction_of
+from kvstore.client.store import Terms
+from kvstore.client.stores import store_at
+from kvstore.client.values import Get
+from kvstore.errors import BadRequest, KvstoreError, NoNodeReachable, NotAllowed
 from kvstore.local_cluster import ClusterFailed
-from kvstore.paths import TXN, WHOAMI
+from kvstore.paths import WHOAMI
 from kvstore.verify.faults.fault import Fault
 from kvstore.verify.faults.schedule import chosen_kinds
 from kvstore.verify.history import History, Outcome
 from kvstore.verify.runs import NEWER, Plan, Result, Watcher, run_local, run_on_nodes
 from kvstore.verify.verdict import Verdict
-from kvstore.verify.workloads.worker import posting
+from kvstore.verify.workloads.needs import lacking
 
 NEEDS_COPIES = "convergence"
+Survey = tuple[dict[str, str], dict[str, str]]
+"""The members' addresses by name; and by workload, why it is skipped."""
 
 
 def verify_running(
@@ -86,35 +94,57 @@ def _folder(data: Path | None, run_id: str) -> Path:
 
 
 async def _against(plan: Plan, endpoints: Sequence[str], watcher: Watcher) -> Result:
+    survey = _survey_nodes if kind_of(endpoints) == "cluster" else _survey_store
+    named, skipped = await survey(plan, endpoints)
+    for why in dict.fromkeys(skipped.values()):
+        watcher.say(f"skipped, since {why}: {', '.join(name for name in skipped if skipped[name] == why)}")
+    plan = replace(plan, workloads=[name for name in plan.workloads if name not in skipped])
+    result = await run_on_nodes(plan if plan.workloads else replace(plan, time_s=0), named, watcher)
+    return replace(result, skipped=skipped)
+
+
+async def _survey_store(plan: Plan, members: Sequence[str]) -> Survey:
+    """Of an engine or a file. Raises KvstoreError where no member serves."""
+    troubles = await troubles_of(members, plan.credentials)
+    silent = [f"{without_user(member)} does not answer: {error}" for member, error in troubles.items()]
+    if not (serving := [member for member in members if member not in troubles]):
+        refusals = (error for error in troubles.values() if isinstance(error, NotAllowed | BadRequest))
+        raise next(refusals, NoNodeReachable(" ".join(silent)))
+    for reason in silent:
+        note(f"kvstore verify: {reason}")
+    skipped = await lacking(store_at(serving, plan.credentials, idempotent=False), plan.workloads, plan.prefix)
+    if NEEDS_COPIES in plan.workloads:
+        skipped[NEEDS_COPIES] = "only kvstore's own nodes show their replicas"
+    return {without_user(member): member for member in members}, skipped
+
+
+async def _survey_nodes(plan: Plan, endpoints: Sequence[str]) -> Survey:
     async with Nodes(endpoints, plan.credentials, is_patient=False) as nodes:
         sightings = await ask_each(nodes, nodes.endpoints)
         if closed := [one.address for one in sightings if one.overview.get("authentication")]:
             _require_rights(plan, (await nodes.look(WHOAMI, only=closed[0]))["allow"])
-        plan = await _without_lacking(plan, nodes, [one.address for one in sightings if one.overview], watcher)
+        skipped = await _too_new(plan, nodes, [one.address for one in sightings if one.overview])
     silent = [f"{one.address} does not answer: {one.ready}" for one in sightings if not one.overview]
     if len(silent) == len(sightings):
         raise nobody_among(sightings)
     for reason in silent:
         note(f"kvstore verify: {reason}")
     if NEEDS_COPIES in plan.workloads and max(int(one.overview.get("n", 0)) for one in sightings) < 2:
-        watcher.say(f"{NEEDS_COPIES} is left out: each key has one replica here, which is always equal to itself")
-        plan = replace(plan, workloads=[name for name in plan.workloads if name != NEEDS_COPIES])
-    named = {str(one.overview.get("node", one.address)): one.address for one in sightings}
-    return await run_on_nodes(plan, named, watcher)
+        skipped[NEEDS_COPIES] = "each key has one replica here, which is always equal to itself"
+    return {str(one.overview.get("node", one.address)): one.address for one in sightings}, skipped
 
 
-async def _without_lacking(plan: Plan, nodes: Nodes, addresses: Sequence[str], watcher: Watcher) -> Plan:
-    """Without the workloads that a node of an older version would refuse, or misunderstand."""
+async def _too_new(plan: Plan, nodes: Nodes, addresses: Sequence[str]) -> dict[str, str]:
+    """The workloads that a node of an older version would refuse, or misunderstand."""
     newer = [kind.name for kind in NEWER if kind.name in plan.workloads]
-    probe = posting(TXN, {"operations": [{"op": "get", "key": plan.prefix + name} for name in "ab"]})
+    probe = transaction_of([], [Get(plan.prefix + name) for name in "ab"], Terms("strong"))
     for address in addresses if newer else ():
         try:
             await nodes.ask(replace(probe, only=address), LOOK_TIMEOUT_S)
         except KvstoreError as error:
             if error.status == 404 or error.code == "not-yet-supported":
-                watcher.say(f"left out, since a node runs an older version that lacks them: {', '.join(newer)}")
-                return replace(plan, workloads=[name for name in plan.workloads if name not in newer])
-    return plan
+                return dict.fromkeys(newer, "a node runs an older version that lacks them")
+    return {}
 
 
 def _require_rights(plan: Plan, allowed: Iterable[str]) -> None:
@@ -150,6 +180,7 @@ def _conclude(plan: Plan, result: Result, output: str | None) -> ExitCode:
         "seed": plan.seed,
         "history": os.fspath(plan.history),
         "done": done,
+        "skipped": dict(result.skipped),
         "faults": faults,
         "not_seen_to_act": list(result.unseen),
         "owed": list(result.owed),
@@ -157,7 +188,8 @@ def _conclude(plan: Plan, result: Result, output: str | None) -> ExitCode:
     }
     show_judgement(judgement, history, output=output, timeline=plan.folder / "timeline.html", more=more)
     if output != "json":
-        for title, rows in (("What was done", done), ("Faults", faults)):
+        skipped = [{"workload": name, "why": why} for name, why in result.skipped.items()]
+        for title, rows in (("What was done", done), ("Skipped", skipped), ("Faults", faults)):
             if rows:
                 print(f"\n{title}")
                 print_table(rows, list(rows[0]))

@@ -7,19 +7,11 @@ etcd://HOST,...        etcds://...                an engine, by its scheme (docs
 
 from __future__ import annotations
 
-import os
-import re
 from collections.abc import Iterable
-from typing import Literal
-from urllib.parse import unquote
 
+from kvstore.addresses import kind_of, parse_endpoints, path_of, texts_of
 from kvstore.client.credentials import NOBODY, Credentials
-from kvstore.client.over_http.store import HttpStore
 from kvstore.client.store import TIMEOUT_S, Store
-
-_AROUND = " \t\r\n\"'\ufeff"
-_FILE = re.compile(r"file:(?!\d+(,|$))", re.IGNORECASE)  # file:7001 is a host of that name
-_ENGINE = re.compile(r"(?!https?:)[a-z][a-z0-9+.-]*://", re.IGNORECASE)
 
 
 def store_at(
@@ -36,7 +28,7 @@ def store_at(
 
     Raises ValueError for an address that is none, TypeError for what is no text.
     """
-    texts = _texts(address)
+    texts = texts_of(address)
     if kind_of(texts) == "file":
         from kvstore.embedded.file_store import FileStore  # noqa: PLC0415 - only who opens a file pays for SQLite
 
@@ -45,6 +37,8 @@ def store_at(
         from kvstore.engines.store import EngineStore  # noqa: PLC0415 - likewise
 
         return EngineStore(texts, credentials, timeout_s, idempotent or may_repeat, is_patient)
+    from kvstore.client.over_http.store import HttpStore  # noqa: PLC0415 - and only who asks nodes for aiohttp
+
     return HttpStore(
         texts,
         credentials,
@@ -56,20 +50,13 @@ def store_at(
     )
 
 
-def kind_of(address: str | Iterable[str]) -> Literal["cluster", "file", "engine"]:
-    """By how the address begins; the rest is not checked."""
-    first = str(next(iter(_texts(address)), "")).lstrip(_AROUND)
-    return "file" if _FILE.match(first) else "engine" if _ENGINE.match(first) else "cluster"
+def members_of(address: str | Iterable[str], credentials: Credentials = NOBODY) -> tuple[str, ...]:
+    """An address for each node or member that it names, which leads to that one only. Raises ValueError."""
+    texts = texts_of(address)
+    if kind_of(texts) == "file":
+        return (f"file:{path_of(texts)}",)
+    if kind_of(texts) == "engine":
+        from kvstore.engines.address import engine_at  # noqa: PLC0415
 
-
-def path_of(address: str | Iterable[str]) -> str:
-    """Of `file:PATH`, or of a URL such as `file:///var/app.db`. Raises ValueError."""
-    first, *others = _texts(address)
-    if others:
-        raise ValueError(f"{first!r} is a file, and stands alone; leave the other addresses out")
-    path = first.strip(_AROUND)[len("file:") :]
-    return os.path.expanduser(unquote(re.sub("^//(localhost(?=/))?", "", path)) if path.startswith("//") else path)
-
-
-def _texts(address: str | Iterable[str]) -> list[str]:
-    return list(address) if isinstance(address, Iterable) and not isinstance(address, str | bytes) else [address]
+        return engine_at(texts, credentials)[1].of_each_member()
+    return parse_endpoints(texts, credentials.scheme)

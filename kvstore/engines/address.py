@@ -6,7 +6,7 @@ import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from importlib.metadata import EntryPoint, entry_points
-from urllib.parse import unquote, urlsplit
+from urllib.parse import quote, unquote, urlsplit
 
 from kvstore.addresses import parse_endpoints
 from kvstore.client.credentials import Credentials
@@ -31,6 +31,13 @@ class Address:
     """Its context() is for TLS. Its token is a kvstore cluster's, and no engine's business."""
     user: str = ""
     password: str = field(default="", repr=False)
+
+    def of_each_member(self) -> tuple[str, ...]:
+        """As text again, with user and password."""
+        suffix = "s" if self.has_tls else "" if self.credentials.scheme == "http" else "+http"
+        login = f"{quote(self.user, safe='')}:{quote(self.password, safe='')}@" if self.user else ""
+        hosts = ((f"[{host}]" if ":" in host else host) + (f":{port}" if port else "") for host, port in self.members)
+        return tuple(f"{self.name}{suffix}://{login}{host}" for host in hosts)
 
 
 def engine_at(texts: Sequence[str], credentials: Credentials) -> tuple[Callable[[Address], Engine], Address]:

@@ -16,10 +16,12 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Protocol
 
+from kvstore.addresses import kind_of, without_user
 from kvstore.client.asynchronous import AsyncClient
 from kvstore.client.credentials import NOBODY, Credentials
 from kvstore.client.over_http.nodes import Nodes
 from kvstore.client.over_http.store import HttpStore
+from kvstore.client.stores import store_at
 from kvstore.client.values import Delete
 from kvstore.errors import KvstoreError
 from kvstore.local_cluster import ClusterFailed
@@ -34,7 +36,7 @@ from kvstore.verify.workloads.keys import Convergence, Counters, Mixed, Register
 from kvstore.verify.workloads.locks import Locks, Votes
 from kvstore.verify.workloads.sessions import Sessions
 from kvstore.verify.workloads.watches import Watches
-from kvstore.verify.workloads.worker import Journal, Worker, Workload
+from kvstore.verify.workloads.worker import Journal, Members, Worker, Workload
 
 OLDER: tuple[type[Workload], ...] = (Registers, Sets, Counters, Locks, Votes, Convergence, Mixed)
 NEWER: tuple[type[Workload], ...] = (Bank, Increments, Repeats, Sessions, Watches)
@@ -90,23 +92,35 @@ class Load:
     """The workers, and what they have written down. An async context manager."""
 
     def __init__(self, plan: Plan, nodes: Mapping[str, str], guests: Sequence[str] = ()) -> None:
-        """nodes: name -> address, http://HOST:PORT. guests: the addresses of nodes that are members now and then."""
+        """nodes: name -> address, of a node, of a member of an engine or of a file.
+
+        guests: the addresses of nodes that are members now and then.
+        """
         self.plan, self._addresses, self._guests = plan, nodes, guests
         self._open = AsyncExitStack()
         self.journal = Journal(Recorder(time.monotonic, self._open.enter_context(plan.history.open("wb"))))
-        self._nodes = Nodes(list(nodes.values()), plan.credentials, is_patient=False)
+        addresses = list(nodes.values())
+        self._members = Members(
+            {without_user(address): self._client([address], TIMEOUT_S) for address in addresses},
+            Nodes(addresses, plan.credentials, is_patient=False) if kind_of(addresses) == "cluster" else None,
+        )
         self._workers: list[tuple[Workload, Worker]] = []
         for place, name in enumerate(plan.workloads):
             for number in range(plan.concurrency):
                 if number % (WORKLOADS[name].team or plan.concurrency) == 0:
-                    workload = WORKLOADS[name](f"{plan.prefix}{number}/" if number else plan.prefix, self._nodes)
+                    workload = WORKLOADS[name](f"{plan.prefix}{number}/" if number else plan.prefix, self._members)
                 self._workers.append((workload, self._worker(name, place, number)))
 
     async def __aenter__(self) -> Load:
-        await self._open.enter_async_context(self._nodes)
-        for workload, worker in self._workers:
+        if self._members.nodes is not None:
+            await self._open.enter_async_context(self._members.nodes)
+        for client in self._members.clients.values():
+            await self._open.enter_async_context(client)
+        for _, worker in self._workers:
             await self._open.enter_async_context(worker.client)
-            await self._open.enter_async_context(worker.nodes)
+        if self._members.nodes is None:
+            await asyncio.gather(*map(self._warm_up, self._addresses.values()))
+        for workload, worker in self._workers:
             for work in workload.beside(worker):
                 self._open.push_async_callback(_cancel, asyncio.ensure_future(work))
         return self
@@ -154,11 +168,8 @@ class Load:
     async def clean(self) -> str:
         """Deletes all keys of the run. Says in words what is left."""
         prefix, deleted = self.plan.prefix, 0
-        store = HttpStore(
-            list(self._addresses.values()), self.plan.credentials, timeout_s=FINISH_TIMEOUT_S, idempotent=False
-        )
         try:
-            async with AsyncClient(store) as client:
+            async with self._client(list(self._addresses.values()), FINISH_TIMEOUT_S) as client:
                 keys = [entry.key async for entry in client.list(prefix, consistency="strong")]
                 for start in range(0, len(keys), CLEAN_BATCH):
                     batch = keys[start : start + CLEAN_BATCH]
@@ -166,10 +177,21 @@ class Load:
                     deleted += sum(not isinstance(result, KvstoreError) for result in results)
         except KvstoreError as error:
             return f"{deleted} keys under {prefix} were deleted, others may be left: {error}"
+        if self._members.nodes is None:  # members that are no one cluster have keys that the others don't list
+            for member in self._members.clients.values():
+                with suppress(KvstoreError):
+                    await member.delete_prefix(prefix)
         left = f"; {len(keys) - deleted} could not be" if deleted < len(keys) else ""
         stays = " and ".join(what for name, what in STAYS.items() if name in self.plan.workloads)
         tail = f"; what stays: {stays}" if stays else ""
         return f"{deleted} keys under {prefix} were deleted{left}{tail}"
+
+    async def _warm_up(self, address: str) -> None:
+        """A first call of that member's clients, in turn: all their logins at once would outlast the deadlines."""
+        clients = [worker.client for _, worker in self._workers if worker.endpoints[0] == address]
+        with suppress(KvstoreError):
+            for client in (self._members.clients[without_user(address)], *clients):
+                await client.exists(self.plan.prefix)
 
     async def _show(self, time_s: float, watcher: Watcher, schedule: Schedule | None, over: asyncio.Event) -> None:
         end_s = time.monotonic() + time_s
@@ -195,12 +217,16 @@ class Load:
                 continue
             await workload.step(worker)
 
+    def _client(self, addresses: Sequence[str], timeout_s: float) -> AsyncClient:
+        return AsyncClient(store_at(addresses, self.plan.credentials, timeout_s=timeout_s, idempotent=False))
+
     def _worker(self, workload: str, place: int, number: int) -> Worker:
         """Of three workers two keep to a node; of those that write on both sides of a partition, all."""
         names = list(self._addresses)
         turn = (place + number) % len(names)
         names = names[turn:] + names[:turn]
         keeps = workload == "convergence" or (number % 3 != 2 and not WORKLOADS[workload].roams)
+        copies = WIPED_COPIES if any(KINDS[kind].loses_a_disk for kind in self.plan.faults) else 1
         return Worker(
             self.journal,
             workload,
@@ -208,7 +234,7 @@ class Load:
             names[0] if keeps else None,
             random.Random(f"{self.plan.seed}/{workload}/{number}"),
             TIMEOUT_S,
-            WIPED_COPIES if any(KINDS[kind].loses_a_disk for kind in self.plan.faults) else 1,
+            None if self._members.nodes is None else copies,
             credentials=self.plan.credentials,
         )
 
@@ -253,11 +279,14 @@ class Result:
     owed: Sequence[str] = ()
     """What the healed cluster did not do."""
     notes: Sequence[str] = ()
+    skipped: Mapping[str, str] = field(default_factory=dict)
+    """Workloads that were wished for and don't apply, and why."""
 
 
 async def run_on_nodes(plan: Plan, nodes: Mapping[str, str], watcher: Watcher) -> Result:
-    """Loads nodes that run already. nodes: name -> address."""
-    watcher.say(f"{len(nodes)} nodes, {plan.time_s:g} s, seed {plan.seed}; all names begin with {plan.prefix}")
+    """Loads nodes that run already, an engine or a file. nodes: name -> address."""
+    whom = f"{len(nodes)} nodes" if len(nodes) > 1 else next(iter(nodes))
+    watcher.say(f"{whom}, {plan.time_s:g} s, seed {plan.seed}; all names begin with {plan.prefix}")
     notes: list[str] = []
     async with Load(plan, nodes) as load:
         try:

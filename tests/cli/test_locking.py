@@ -37,6 +37,7 @@ def test_every_error_that_applications_are_told_has_its_exit_code() -> None:
         "NeedsStrong": 2,
         "BadFence": 2,
         "TooLarge": 2,
+        "Unsupported": 2,
         "NotAllowed": 7,
         "QuorumUnavailable": 5,
         "Overloaded": 5,

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Any
 
+from kvstore.client.values import Append, Compare, Get, Incr, Put, Step
 from kvstore.errors import KvstoreError
-from kvstore.paths import TXN
 from kvstore.verify.history import Kind
-from kvstore.verify.workloads.worker import Rotating, Told, Worker, posting
+from kvstore.verify.workloads.worker import Rotating, Told, Worker
 
 ACCOUNTS = "abcde"
 AMOUNT_MAX = 60
@@ -45,32 +45,30 @@ class Bank(Rotating):
 
 async def _transfer(worker: Worker, name: str, source: str, target: str, amount: int) -> None:
     changes = {target: amount, source: -amount}
-    body = await _by_compare(worker, changes) if worker.dice.random() < BY_COMPARE else None
-    if body is None:
-        body = {"operations": [{"op": "incr", "key": key, "by": by, "min": BALANCE_MIN} for key, by in changes.items()]}
-    body["operations"].append({"op": "append", "key": f"{source}/book", "value": f"{name} "})
-    await worker.ask(posting(TXN, body, once=f"{source}/{name}" if worker.dice.random() < WITH_KEY else None))
+    planned = await _by_compare(worker, changes) if worker.dice.random() < BY_COMPARE else None
+    steps, compare = planned or ([Incr(key, by, min=BALANCE_MIN) for key, by in changes.items()], [])
+    once = f"{source}/{name}" if worker.dice.random() < WITH_KEY else None
+    await worker.client.txn([*steps, Append(f"{source}/book", f"{name} ")], compare, idempotency_key=once)
 
 
-async def _by_compare(worker: Worker, changes: Mapping[str, int]) -> dict[str, Any] | None:
+async def _by_compare(worker: Worker, changes: Mapping[str, int]) -> tuple[Sequence[Step], Sequence[Compare]] | None:
     """Puts over what is read now; None where that can't be read, or does not cover it."""
-    compare, operations = [], []
+    puts, compare = [], []
     for key, by in changes.items():
         try:
             found = await worker.client.get(key, consistency="strong")
         except KvstoreError:
             return None
-        balance, version = (0, None) if found is None else (int(found.text), found.version)
+        balance = 0 if found is None else int(found.text)
         if balance + by < BALANCE_MIN:
             return None
-        compare.append({"key": key, "version": version})
-        operations.append({"op": "put", "key": key, "value": str(balance + by)})
-    return {"compare": compare, "operations": operations}
+        compare.append(Compare(key, found))
+        puts.append(Put(key, str(balance + by)))
+    return puts, compare
 
 
 async def _audit(worker: Worker, bank: str) -> dict[str, Any]:
-    gets = [{"op": "get", "key": f"{bank}/{account}{part}"} for account in ACCOUNTS for part in ("", "/book")]
-    results = (await worker.ask(posting(TXN, {"operations": gets}))).json()["results"]
-    texts = [result.get("value", "") for result in results]
+    gets = [Get(f"{bank}/{account}{part}") for account in ACCOUNTS for part in ("", "/book")]
+    texts = ["" if found is None else found.text for found in await worker.client.txn(gets)]
     balances = {account: int(text or 0) for account, text in zip(ACCOUNTS, texts[::2], strict=True)}
     return {"value": "".join(texts[1::2]).split(), "balances": balances}

@@ -7,17 +7,17 @@ repeat    one request under one idempotency key, to several nodes at once and ag
 from __future__ import annotations
 
 import asyncio
-from dataclasses import replace
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from kvstore.client.over_http.connections import NodeAnswer
-from kvstore.client.over_http.nodes import Request
+from kvstore.client.asynchronous import AsyncClient
+from kvstore.client.values import Append, Incr, Value, Written
 from kvstore.errors import OutcomeUnknown
-from kvstore.paths import APPEND, GETSET, INCR, KEYS, TXN
 from kvstore.verify.history import Kind
-from kvstore.verify.workloads.keys import count
-from kvstore.verify.workloads.worker import Rotating, Told, Worker, posting
+from kvstore.verify.workloads.keys import count, seen, version_of
+from kvstore.verify.workloads.worker import Rotating, Told, Worker
 
 LOOKS = 0.1
 BY_MAX = 5
@@ -40,14 +40,20 @@ class Increments(Rotating):
         if worker.dice.random() < LOOKS:
             await self.look(worker, key)
             return
-        request = partial(worker.ask, posting(INCR + key, by=by, max=SUM_MAX))
-        await worker.call(
-            Kind.INCREMENT, key, request, lambda told: {"sum": told.json()["value"]}, value=by, max=SUM_MAX
-        )
+        request = partial(worker.client.incr, key, by, max=SUM_MAX)
+        await worker.call(Kind.INCREMENT, key, request, lambda total: {"sum": total}, value=by, max=SUM_MAX)
 
     async def look(self, worker: Worker, key: str) -> Told[Any]:
         """Where it stands."""
         return await count(worker, key)
+
+
+@dataclass(frozen=True)
+class _Request:
+    key: str
+    idempotency_key: str
+    send: Callable[..., Awaitable[Any]]
+    """Takes a client, and the idempotency key by name."""
 
 
 class Repeats(Rotating):
@@ -63,20 +69,26 @@ class Repeats(Rotating):
         before = worker.memory.get("sent", [])[-REMEMBERED:]
         sent = worker.memory["sent"] = [one for one in before if now_s - one[0] < REMEMBERED_S]
         if sent and dice.random() < AGAIN:
-            _, key, request = dice.choice(sent)
-            await _try(worker, key, replace(request, only=dice.choice(self._nodes.endpoints)))
+            _, request = dice.choice(sent)
+            await self._try(worker, request, dice.choice(list(self._members.clients)))
             return
         key, name = self.next_key(), worker.new_value()
-        post, other = partial(posting, once=f"{key}/{name}"), f"{key}/other"
-        both = [{"op": "append", "key": key, "value": f"{name} "}, {"op": "incr", "key": other}]
-        adding = [post(APPEND + key, f"{name} "), post(TXN, {"operations": both})]
-        others = [post(INCR + other, max=1), post(GETSET + other, "1"), replace(post(KEYS + other, "0"), method="PUT")]
-        request = dice.choice([*adding, *others])
-        sent.append((now_s, key, request))
-        if request in adding:
-            await worker.call(Kind.ADD, key, partial(self._add, worker, key, request), value=name)
+        other = f"{key}/other"
+        adding: list[Callable[..., Awaitable[Any]]] = [
+            partial(AsyncClient.append, key=key, value=f"{name} "),
+            partial(AsyncClient.txn, operations=[Append(key, f"{name} "), Incr(other)]),
+        ]
+        others: list[Callable[..., Awaitable[Any]]] = [
+            partial(AsyncClient.incr, key=other, max=1),
+            partial(AsyncClient.getset, key=other, value="1"),
+            partial(AsyncClient.put, key=other, value="0", consistency="strong"),
+        ]
+        request = _Request(key, f"{key}/{name}", dice.choice(adding + others))
+        sent.append((now_s, request))
+        if request.send in adding:
+            await worker.call(Kind.ADD, key, partial(self._add, worker, request), value=name)
         else:
-            await self._at_once(worker, key, request)
+            await self._at_once(worker, request)
 
     async def look(self, worker: Worker, key: str) -> Told[Any]:
         """Reads the list."""
@@ -85,22 +97,31 @@ class Repeats(Rotating):
             Kind.READ_ALL, key, request, lambda found: {"value": [] if found is None else found.text.split()}
         )
 
-    async def _add(self, worker: Worker, key: str, request: Request) -> None:
-        if not await self._at_once(worker, key, request):
+    async def _add(self, worker: Worker, request: _Request) -> None:
+        if not await self._at_once(worker, request):
             raise OutcomeUnknown("No try was acknowledged, and a later one may be.")
 
-    async def _at_once(self, worker: Worker, key: str, request: Request) -> bool:
+    async def _at_once(self, worker: Worker, request: _Request) -> bool:
         """Two tries, which may meet at one node; whether any was acknowledged."""
-        endpoints = worker.dice.sample([*self._nodes.endpoints] * 2, 2)
-        tries = (_try(worker.twin(), key, replace(request, only=endpoint)) for endpoint in endpoints)
+        members = worker.dice.sample([*self._members.clients] * 2, 2)
+        tries = (self._try(worker.twin(), request, member) for member in members)
         return any(told.is_ok for told in await asyncio.gather(*tries))
 
+    async def _try(self, worker: Worker, request: _Request, member: str) -> Told[Any]:
+        name = request.idempotency_key
+        send = partial(request.send, self._members.clients[member], idempotency_key=name)
+        return await worker.call(
+            Kind.REPEAT, request.key, send, lambda result: {"value": _answer(result)}, value=name, asked=member
+        )
 
-async def _try(worker: Worker, key: str, request: Request) -> Told[NodeAnswer]:
-    name = request.headers["Idempotency-Key"]
-    return await worker.call(Kind.REPEAT, key, partial(worker.ask, request), _answer, value=name, asked=request.only)
 
-
-def _answer(answer: NodeAnswer) -> dict[str, Any]:
+def _answer(result: object) -> object:
     """Without the numbers of replicas, which may change."""
-    return {"value": {name: told for name, told in dict(answer.json()).items() if name not in ("acks", "replicas")}}
+    match result:
+        case list():
+            return [*map(_answer, result)]
+        case Value():
+            return seen(result)
+        case Written():
+            return version_of(result)
+    return result

@@ -18,7 +18,7 @@ from kvstore.client.asynchronous import AsyncClient
 from kvstore.client.values import Consistency, Value, Written
 from kvstore.errors import Exists, KvstoreError, VersionMismatch
 from kvstore.verify.history import Kind
-from kvstore.verify.workloads.worker import Looks, Told, Worker, Workload
+from kvstore.verify.workloads.worker import Looks, Members, Told, Worker, Workload
 
 WEAK_LEVELS: tuple[Consistency, ...] = ("weak", "eventual")
 KEYS_AT_ONCE = 3
@@ -89,6 +89,11 @@ class Convergence(Registers):
     chances = {Kind.WEAK_PUT: 0.7, Kind.WEAK_DELETE: 0.1, Kind.WEAK_READ: 0.2}  # noqa: RUF012
     calls_each = 130
     _is_inspected = False
+
+    def __init__(self, prefix: str, members: Members) -> None:
+        super().__init__(prefix, members)
+        assert members.nodes is not None, "only nodes show their replicas"
+        self._nodes = members.nodes
 
     async def finish(self, worker: Worker) -> bool:
         """Waits until the replicas are equal, a while at most; then each node is asked what they hold."""

@@ -5,13 +5,15 @@ from __future__ import annotations
 from functools import partial
 from typing import Any
 
-from kvstore.client.over_http.nodes import Request
+from kvstore.client.asynchronous import AsyncClient
+from kvstore.client.over_http.nodes import Nodes, Request
+from kvstore.client.values import Consistency
 from kvstore.errors import KvstoreError
 from kvstore.paths import key_path
 from kvstore.sessions import HEADER, NEW
 from kvstore.verify.checkers.sessions import MONOTONIC_READS, READ_YOUR_WRITES
 from kvstore.verify.history import Kind
-from kvstore.verify.workloads.keys import KEYS_AT_ONCE, WEAK_LEVELS
+from kvstore.verify.workloads.keys import KEYS_AT_ONCE, WEAK_LEVELS, seen, version_of
 from kvstore.verify.workloads.worker import Worker, Workload
 
 WRITES = 0.3
@@ -26,21 +28,40 @@ class Sessions(Workload):
     async def step(self, worker: Worker) -> None:
         """One call."""
         key, level = f"{self._prefix}session-{worker.dice.randrange(KEYS_AT_ONCE)}", worker.dice.choice(WEAK_LEVELS)
-        headers, asked = {HEADER: worker.memory.get(HEADER, NEW)}, worker.dice.choice(self._nodes.endpoints)
+        asked, nodes = worker.dice.choice(list(self._members.clients)), self._members.nodes
         fields: dict[str, Any]
         if worker.dice.random() < WRITES:
             kind, fields = Kind.WEAK_PUT, {"value": worker.new_value()}
-            query = {name: str(said) for name, said in worker.writing(level).items()}
-            request = Request("PUT", key_path(key), query, headers, fields["value"].encode(), only=asked)
         else:
             kind, fields = Kind.WEAK_READ, {"claims": [MONOTONIC_READS, READ_YOUR_WRITES]}
-            request = Request("GET", key_path(key), {"consistency": level}, headers, only=asked)
-        await worker.call(kind, key, partial(_ask, worker, request), dict, level=level, asked=asked, **fields)
+        ask = partial(_by_client, self._members.clients[asked]) if nodes is None else partial(_by_header, nodes, asked)
+        request = partial(ask, worker, key, fields.get("value"), level)
+        await worker.call(kind, key, request, dict, level=level, asked=asked, **fields)
 
 
-async def _ask(worker: Worker, request: Request) -> dict[str, Any]:
+async def _by_client(
+    client: AsyncClient, worker: Worker, key: str, value: str | None, level: Consistency
+) -> dict[str, Any]:
+    """Writes the value; reads where it is None."""
+    session = client.session(worker.memory.get(HEADER), consistency=level)
     try:
-        answer = await worker.ask(request)
+        return seen(await session.get(key)) if value is None else version_of(await session.put(key, value))
+    finally:
+        worker.memory[HEADER] = session.header
+
+
+async def _by_header(
+    nodes: Nodes, asked: str, worker: Worker, key: str, value: str | None, level: Consistency
+) -> dict[str, Any]:
+    """The same, but the node keeps the session up to date, as it does for programs without our client."""
+    headers = {HEADER: worker.memory.get(HEADER, NEW)}
+    if value is None:
+        request = Request("GET", key_path(key), {"consistency": level}, headers, only=asked)
+    else:
+        query = {name: str(said) for name, said in worker.writing(level).items()}
+        request = Request("PUT", key_path(key), query, headers, value.encode(), only=asked)
+    try:
+        answer = await nodes.ask(request, worker.store.timeout_s)
     except KvstoreError as error:
         if request.is_read and error.code == "not-found":
             return {"value": None, "version": None}

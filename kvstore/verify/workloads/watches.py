@@ -16,13 +16,14 @@ from typing import Any
 import aiohttp
 import orjson
 
+from kvstore.client.over_http.nodes import Nodes
 from kvstore.client.over_http.watching import SILENCE_S
-from kvstore.client.values import Value
+from kvstore.client.values import Compare, Put, Value
 from kvstore.errors import ConditionFailed, KvstoreError, NotApplied
-from kvstore.paths import EVENT_STREAM, TXN, WATCH
+from kvstore.paths import EVENT_STREAM, WATCH
 from kvstore.verify.history import Kind
 from kvstore.verify.workloads.keys import Registers, seen
-from kvstore.verify.workloads.worker import Worker, posting
+from kvstore.verify.workloads.worker import Worker
 
 IN_TRANSACTION, REFUSED = 0.3, 0.5
 """Shares: of steps; of those."""
@@ -41,9 +42,11 @@ class Watches(Registers):
     team = 3
 
     def beside(self, worker: Worker) -> Iterable[Coroutine[Any, Any, None]]:
-        """Its two watches."""
+        """Its two watches; only nodes have a stream of their own."""
         prefix = self._prefix + self.name
-        return _watch(worker, prefix), _listen(worker, prefix)
+        yield _watch(worker, prefix)
+        if self._members.nodes is not None:
+            yield _listen(worker, self._members.nodes, prefix)
 
     async def step(self, worker: Worker) -> None:
         """One write."""
@@ -77,9 +80,9 @@ class Watches(Registers):
 
 async def _transact(worker: Worker, key: str, value: str) -> None:
     """A put that another key may refuse, when its own is locked already."""
-    compare = [{"key": f"{key}/never", "exists": worker.dice.random() < REFUSED}]
+    compare = [Compare(f"{key}/never", exists=worker.dice.random() < REFUSED)]
     try:
-        await worker.ask(posting(TXN, {"compare": compare, "operations": [{"op": "put", "key": key, "value": value}]}))
+        await worker.client.txn([Put(key, value)], compare)
     except ConditionFailed as refusal:  # no conflict, which would say something of this key
         raise NotApplied(refusal.detail, code=refusal.code, status=refusal.status, **refusal.fields) from refusal
 
@@ -96,12 +99,12 @@ async def _watch(worker: Worker, prefix: str) -> None:
         await asyncio.sleep(AGAIN_S)
 
 
-async def _listen(worker: Worker, prefix: str) -> None:
+async def _listen(worker: Worker, nodes: Nodes, prefix: str) -> None:
     target = f"{WATCH}?prefix={prefix}&values=true"
     while True:
-        watcher, endpoint = worker.twin().process, worker.dice.choice(worker.nodes.endpoints)
+        watcher, endpoint = worker.twin().process, worker.dice.choice(worker.endpoints)
         with suppress(KvstoreError, aiohttp.ClientError, OSError, ValueError, KeyError):  # a reset has no key
-            async with worker.nodes.stream(endpoint, target, {"Accept": EVENT_STREAM}, SILENCE_S) as response:
+            async with nodes.stream(endpoint, target, {"Accept": EVENT_STREAM}, SILENCE_S) as response:
                 async for line in response.content:
                     if line.startswith(b"data:"):
                         event = orjson.loads(line.removeprefix(b"data:"))

@@ -17,18 +17,15 @@ import copy
 import random
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from itertools import count
 from typing import Any, Generic, TypeVar
 
-import orjson
-
 from kvstore.client.asynchronous import AsyncClient
 from kvstore.client.credentials import NOBODY, Credentials
-from kvstore.client.over_http.connections import NodeAnswer
-from kvstore.client.over_http.nodes import Nodes, Request
-from kvstore.client.over_http.store import HttpStore
+from kvstore.client.over_http.nodes import Nodes
+from kvstore.client.stores import store_at
 from kvstore.client.values import Consistency
 from kvstore.errors import ConditionFailed, KvstoreError, LockHeld, LockLost, NotApplied, OutcomeUnknown
 from kvstore.verify.history import Kind, Outcome, Recorder
@@ -89,20 +86,21 @@ class Worker:
         node: str | None,
         dice: random.Random,
         timeout_s: float,
-        weak_copies: int = 1,
+        weak_copies: int | None = 1,
         *,
         credentials: Credentials = NOBODY,
     ) -> None:
         """endpoints: whom to ask, in this order; node: the name of the only one, None where there are several.
 
-        weak_copies: on so many disks is what is written at a level other than strong, and must not be lost.
+        weak_copies: on so many disks is what is written at a level other than strong, and must not be lost. None
+        leaves that to the store.
         """
         self._journal, self._workload = journal, workload
         self.node, self.dice, self._weak_copies = node, dice, weak_copies
         self.process = next(journal.numbers)
-        self.store = HttpStore(endpoints, credentials, timeout_s=timeout_s, source=dice, idempotent=False)
+        self.store = store_at(endpoints, credentials, timeout_s=timeout_s, idempotent=False)
         self.client = AsyncClient(self.store)
-        self.nodes = Nodes(endpoints, credentials, source=dice)
+        self.endpoints = endpoints
         self.was_in_vain = False
         """Whether its last call failed, or is unknown."""
         self.memory: dict[str, Any] = {}
@@ -117,10 +115,6 @@ class Worker:
         twin = copy.copy(self)
         twin.process = next(self._journal.numbers)
         return twin
-
-    async def ask(self, request: Request) -> NodeAnswer:
-        """For who decides on node, headers and repetition in the client's place. Raises KvstoreError."""
-        return await self.nodes.ask(request, self.store.timeout_s)
 
     def witness(self, watcher: int, key: str, value: str | None, version: str) -> None:
         """Records an event that has come to that process."""
@@ -163,16 +157,6 @@ class Worker:
         return Told(outcome, result)
 
 
-def posting(path: str, body: str | dict[str, Any] = "", *, once: str | None = None, **numbers: int) -> Request:
-    """A strong write of a text, or of JSON. once: its idempotency key, with which it is sent again while unknown."""
-    query = {"consistency": "strong"} | {name: str(number) for name, number in numbers.items()}
-    headers = {"Content-Type": "text/plain" if isinstance(body, str) else "application/json"}
-    if once is not None:
-        headers["Idempotency-Key"], query["idempotency"] = once, "required"
-    sent = body.encode() if isinstance(body, str) else orjson.dumps(body)
-    return Request("POST", path, query, headers, sent, may_repeat=once is not None)
-
-
 def outcome_of(error: KvstoreError, kind: Kind) -> tuple[Outcome, dict[str, Any]]:
     """What the error proves, and what else it says. Whatever it does not prove is unknown."""
     more: dict[str, Any] = {"error": error.code}
@@ -189,6 +173,16 @@ def outcome_of(error: KvstoreError, kind: Kind) -> tuple[Outcome, dict[str, Any]
     return Outcome.FAIL, more
 
 
+@dataclass(frozen=True)
+class Members:
+    """For workloads that choose whom a call goes to."""
+
+    clients: Mapping[str, AsyncClient]
+    """By address, without a password: each asks that member only."""
+    nodes: Nodes | None
+    """For what only kvstore's own nodes show; None for an engine or a file."""
+
+
 class Workload(ABC):
     """Steps while faults act, final looks once all is well again."""
 
@@ -202,9 +196,9 @@ class Workload(ABC):
     roams = False
     """Whether it chooses a node for each call, so that no worker keeps to one."""
 
-    def __init__(self, prefix: str, nodes: Nodes) -> None:
-        """prefix: of all names that it touches. nodes: for what is not about keys."""
-        self._prefix, self._nodes = prefix, nodes
+    def __init__(self, prefix: str, members: Members) -> None:
+        """prefix: of all names that it touches."""
+        self._prefix, self._members = prefix, members
 
     @abstractmethod
     async def step(self, worker: Worker) -> None:
@@ -215,8 +209,11 @@ class Workload(ABC):
         return ()
 
     async def finish(self, worker: Worker) -> bool:
-        """Everything is healed: the final looks of one worker. False when some had no answer."""
-        return all([(await look).is_ok for look in self.final_looks(worker)])
+        """Everything is healed: the final looks of one worker. False, and no more of them, when one has no answer."""
+        for look in self.final_looks(worker):
+            if not (await look).is_ok:
+                return False
+        return True
 
     def final_looks(self, worker: Worker) -> Looks:
         """One call after another."""

@@ -1,0 +1,56 @@
+"""What workloads need beyond reads and writes, tried once before a run: a history of refusals proves nothing."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+
+from kvstore.client.asynchronous import AsyncClient
+from kvstore.client.store import Store
+from kvstore.client.values import Append, Incr
+from kvstore.errors import KvstoreError, NotAllowed, Unsupported
+
+
+async def _weak_levels(client: AsyncClient, key: str) -> None:
+    await client.put(key, "0", consistency="weak")
+    await client.get(key, consistency="eventual")
+
+
+async def _keyed_transaction(client: AsyncClient, key: str) -> None:
+    await client.txn([Incr(key), Append(f"{key}/other", "0")], idempotency_key=key)
+
+
+async def _watch(client: AsyncClient, key: str) -> None:
+    async with client.watch(key, values=True):
+        pass
+
+
+TRIALS: Mapping[str, Callable[[AsyncClient, str], Awaitable[object]]] = {
+    "register": lambda client, key: client.compare_and_set(key, None, "0"),
+    "counter": lambda client, key: client.compare_and_set(key, None, "0"),
+    "set": _weak_levels,
+    "mixed": _weak_levels,
+    "lock": AsyncClient.lock_info,
+    "vote": AsyncClient.vote_result,
+    "bank": _keyed_transaction,
+    "incr": AsyncClient.incr,
+    "repeat": _keyed_transaction,
+    "session": lambda client, key: client.session().get(key, consistency="weak"),
+    "watch": _watch,
+}
+
+
+async def lacking(store: Store, workloads: Iterable[str], prefix: str) -> dict[str, str]:
+    """The workloads that the store refuses, and why. Touches keys with the prefix. Raises NotAllowed."""
+    refusals: dict[str, str] = {}
+    async with AsyncClient(store) as client:
+        for name in (name for name in workloads if name in TRIALS):
+            try:
+                await client.put(f"{prefix}trial/write", "0")
+                await TRIALS[name](client, f"{prefix}trial/{name}")
+            except Unsupported as refusal:
+                refusals[name] = f"the store refuses ({refusal.detail.rstrip('.')})"
+            except NotAllowed:
+                raise
+            except KvstoreError:  # trouble that may pass
+                continue
+    return refusals
