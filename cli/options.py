@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Literal, TypeVar
 import click
 from click.core import ParameterSource
 
-from kvstore.addresses import kind_of, parse_endpoints
+from kvstore.addresses import kind_of, parse_endpoints, path_of
 from kvstore.cli.ending import run
 from kvstore.cli.errors import GIVE_A_TOKEN
 from kvstore.cli.output import note
@@ -164,7 +164,8 @@ class Choices:
     def chosen_file(self) -> str | None:
         """The file to work on, if it is one. Raises UsageError where a file and an address are said in one place."""
         if self.file is None or _SAID[self.endpoints_from] > _SAID[self.file_from]:
-            return self.members[0].removeprefix("file:") if self.kind == "file" else None
+            with self.reading_address():
+                return path_of(self.named) if self.kind == "file" else None
         if self.endpoints_from is not self.file_from:
             return self.file
         one, other = ("KVSTORE_FILE", "KVSTORE_ENDPOINTS") if self.file_from is _ENVIRONMENT else _BOTH_FLAGS
@@ -182,8 +183,8 @@ _INSTEAD = {
     "replicas": "`kvstore get KEY -o json` shows a key's version",
     "trace": "`time kvstore get KEY` shows how long a request takes",
     "repair": "`kvstore verify` says whether it keeps its promises",
-    "backup": "`kvstore copy FROM TO` copies its keys",
-    "restore": "`kvstore copy BACKUP TO` brings a backup's keys there",
+    "backup": "`kvstore copy FROM backup:PATH` saves its keys",
+    "restore": "`kvstore copy backup:PATH TO` brings a backup's keys there",
 }
 
 

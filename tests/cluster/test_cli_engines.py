@@ -50,7 +50,7 @@ def test_what_only_nodes_have_is_refused_by_name(cli: Cli) -> None:
 
 
 def test_reading_makes_no_file(tmp_path: Path) -> None:
-    cli = Cli([f"file:{tmp_path}/typo.db"])
+    cli = Cli([f"file:{tmp_path}/typo.db"], {"KVSTORE_TOKEN_FILE": f"{tmp_path}/not-needed"})
     assert cli("--file", f"{tmp_path}/typo.db", "count").out == b"0\n"
     assert cli("lock", "show", "job").code == ExitCode.NOT_FOUND
     assert "does not exist" in cli("--file", f"{tmp_path}/no/typo.db", "count").err
