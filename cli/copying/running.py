@@ -91,8 +91,7 @@ class Job:
                 await side.store.open()
                 await side.glance()
         except KvstoreError as error:
-            advice = f"its token goes in KVSTORE_{place.role}_TOKEN or --{place.role.lower()}-token-file"
-            raise _failed(error, advice if isinstance(error, NotAllowed) else "", f"{place.role}: ") from None
+            raise _failed(error, _own_credentials(error, place.role), f"{place.role}: ") from None
         return side
 
     async def _into_backup(self, source: Side | Saved, path: Path) -> None:
@@ -148,3 +147,11 @@ class Job:
 
 def _failed(error: KvstoreError, advice: str, where: str) -> CommandFailed:
     return CommandFailed(where + "; ".join(filter(None, [in_words(error).rstrip("."), advice])), exit_code_of(error))
+
+
+def _own_credentials(error: KvstoreError, role: str) -> str:
+    """Advice, where they may be the fault."""
+    flag = f"--{role.lower()}"
+    if isinstance(error, NotAllowed):
+        return f"a cluster's token goes in KVSTORE_{role}_TOKEN or {flag}-token-file"
+    return f"for {role} alone: {flag}-ca, {flag}-cert, {flag}-key" if "certificate" in error.detail else ""

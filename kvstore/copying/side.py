@@ -69,9 +69,9 @@ class Side:
 
     async def count(self) -> int:
         """About how many keys it has: a strong count would cost as much as a pass."""
-        total, after = 0, None
+        total, after, terms = 0, None, Terms("weak", timeout_s=TRY_S)
         while True:
-            some, after = await self._patiently(partial(self.store.count_part, self.prefix, after, Terms("weak")))
+            some, after = await self._patiently(partial(self.store.count_part, self.prefix, after, terms))
             total += some
             if after is None:
                 return total

@@ -54,7 +54,7 @@ from kvstore.errors import (
     Unavailable,
 )
 from kvstore.limits import TTL_S_MIN
-from kvstore.paths import CLUSTER, LIVE
+from kvstore.paths import CLUSTER, COUNT, LISTING, LIVE
 
 if TYPE_CHECKING:  # placement brings the engines with it, and a command that sends one request needs neither
     from kvstore.routing.route import Destination
@@ -76,6 +76,8 @@ KEYED_TRY_S_MIN = 1.0
 """The time of a write that bears a key is not split any further: a try that is cut short only makes doubt."""
 PLAIN_S = 2.0
 """So long a node that refused an optional key is sent none with writes of that kind: its reason may pass."""
+PAGE_QUIET_S = 2.0
+"""So long a page that is in no hurry is asked of one node alone: busy nodes would else each do the same work."""
 LOOK_TIMEOUT_S = 5.0
 MISDIRECTED = 421
 """Whoever listens there is not who was meant, and has done nothing (RFC 9110, 15.5.20): so a node's peer port says."""
@@ -324,6 +326,8 @@ class _Tries:
         """Who is silent is not waited for alone, and the first answer counts. None when nobody gave one."""
         begun: list[asyncio.Task[NodeAnswer | None]] = []
         asked: set[asyncio.Future[NodeAnswer | None]] = set()
+        is_bulk = self._request.path in (LISTING, COUNT) and self._timeout_s >= 10 * PAGE_QUIET_S
+        quiet_s = PAGE_QUIET_S if is_bulk else QUIET_S
         unasked = iter(endpoints)
         newest = next(unasked, None)
         try:
@@ -333,7 +337,7 @@ class _Tries:
                     begun.append(asyncio.create_task(self._ask(newest, silence)))  # noqa: TID251 - `begun` holds it
                     asked.add(begun[-1])
                 following = next(unasked, None)
-                patience_s = QUIET_S if self._request.is_read and following is not None else None
+                patience_s = quiet_s if self._request.is_read and following is not None else None
                 heard_of = asked if following is None else asked | {silence}
                 done, left = await asyncio.wait(heard_of, timeout=patience_s, return_when=asyncio.FIRST_COMPLETED)
                 asked = left - {silence}
