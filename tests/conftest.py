@@ -6,6 +6,7 @@ import os
 import signal
 import sys
 
+import pytest
 from hypothesis import HealthCheck, settings
 
 # How fast the machine is decides no test.
@@ -23,3 +24,7 @@ for ignored in (signal.SIGINT, signal.SIGHUP):
     # a test of Ctrl-C would wait for ever.
     if signal.getsignal(ignored) == signal.SIG_IGN:
         signal.signal(ignored, signal.default_int_handler if ignored == signal.SIGINT else signal.SIG_DFL)
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--store", metavar="ADDRESS", help="hold this empty store to tests/contracts/stores")

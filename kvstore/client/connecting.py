@@ -1,4 +1,4 @@
-"""connect(): a client of a cluster."""
+"""connect(): a client of the store at an address."""
 
 from __future__ import annotations
 
@@ -28,6 +28,8 @@ def connect(
     key: File | None = None,
 ) -> Client:
     """A client of the cluster whose nodes, or some of them, are at these addresses: `http://HOST:PORT`, or HOST:PORT.
+
+    `file:PATH` gives the same client on a file, and `etcd://HOST,HOST` on etcd: see docs/engines.md.
 
     Usable at once and without `await`; `with` closes it. `async with kvstore.connect(...) as client` gives an
     AsyncClient. timeout: the deadline in seconds of calls that name none; consistency: their level, the cluster's

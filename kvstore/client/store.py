@@ -2,8 +2,9 @@
 
     message passing   client/over_http: the nodes of a cluster, over HTTP
     shared memory     kvstore/embedded: a file that several processes of a host have open
+    an engine         kvstore/engines: etcd, or another existing store
 
-Everything that is the same for both (lock objects that renew themselves, comparing values, walking a listing, the
+Everything that is the same for all (lock objects that renew themselves, comparing values, walking a listing, the
 client without `await`) stands above this interface, and is written once: `AsyncClient(store)` (client/asynchronous.py)
 and `Client(store)` (client/facade.py). A store is made without an event loop; open() is where it meets its own.
 

@@ -28,6 +28,8 @@ T = TypeVar("T")
 
 PATIENCE_S = 1.0
 """With a silent member, before another is asked. It grows with each silence, for all may be slow."""
+SLOW_BYTES_PER_S = 1 << 20
+"""A large commit is given that much longer."""
 PAUSE_S_MIN, PAUSE_S_MAX = 0.004, 0.1
 AT_ONCE = 16
 """Requests of one call."""
@@ -83,7 +85,8 @@ class Call:
         is_traceable: whether a look shows that it was applied, and of all tries only one can be.
         """
         await self.ask(self.engine.ready)
-        patience_s = self._patience_s if is_traceable else self.left_s
+        sending_s = sum(len(write.value or b"") for write in writes) / SLOW_BYTES_PER_S
+        patience_s = self._patience_s + sending_s if is_traceable else self.left_s
         try:
             revision = await self._within(patience_s, self.engine.commit(expected, writes))
         except PASSING as error:
@@ -132,7 +135,7 @@ class Call:
     async def _pause(self, error: KvstoreError) -> None:
         """Before the next try. Raises what the call ends with, where there is none."""
         is_refused = isinstance(error, NoNodeReachable) and "is_silent" not in error.fields
-        if isinstance(error, DiskFull) or (is_refused and not self.is_patient):
+        if isinstance(error, DiskFull) or error.fields.get("is_lasting") or (is_refused and not self.is_patient):
             raise error
         if self.left_s > 2 * self._pause_s:
             await asyncio.sleep(random.uniform(0, self._pause_s))

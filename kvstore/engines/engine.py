@@ -3,8 +3,8 @@
 All else is built on that once, by the other modules here. An engine tries each call once and needs no deadline: its
 caller cancels what takes too long, and repeats what is safe to repeat. What it raises says what became of the call:
 
-    Unavailable, NoNodeReachable    not applied, and never will be; worth another try (but for DiskFull)
-    any other NotApplied            not applied, and final: TooLarge, NotAllowed, Unsupported
+    Unavailable, NoNodeReachable    not applied, and never will be; worth another try, unless is_lasting=True
+    DiskFull, any other NotApplied  not applied, and final: TooLarge, NotAllowed, Unsupported
     OutcomeUnknown                  no answer, or one that leaves it open; of reads, too
 
 After a call that failed or was cancelled it should turn to another member.
@@ -84,7 +84,7 @@ class Engine(Protocol):
         ...
 
     async def close(self) -> None:
-        """Called last."""
+        """Called last, unless its loop has ended or is a parent process's."""
         ...
 
     async def read(self, keys: Sequence[bytes], *, is_strong: bool = True, at: int = 0) -> Found:

@@ -11,15 +11,14 @@ import math
 import os
 from base64 import b64decode
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Iterator, Mapping, Sequence
-from contextlib import asynccontextmanager, suppress
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
 from typing import Any, TypeVar
 
 import aiohttp
 import msgspec
-from yarl import URL
 
-from kvstore import errors
-from kvstore.client.tls_faults import tls_fault
+from kvstore import addresses, errors
+from kvstore.client.over_http.connections import Connections
 from kvstore.engines.address import Address
 from kvstore.engines.engine import Cell, Change, Compacted, Found, Lease, Write
 
@@ -28,6 +27,7 @@ T = TypeVar("T")
 PORT = 2379
 HEAD_START_S = 0.05
 """Of each member before the next, when one is chosen."""
+GREETING_S = 5.0
 QUIET_S = 1.0
 """So long a watch may be silent before its member is asked whether it lives; it has as long to say so."""
 WALK_KEYS_MAX = 20_000
@@ -67,6 +67,11 @@ _REFUSALS: dict[str, tuple[type[errors.NotApplied], str]] = {
     "Not Found": (errors.Unsupported, "It must be 3.4 or later, and run with --enable-grpc-gateway."),
 }
 """By etcd's words, all that surely was not applied. Anything else leaves the outcome open."""
+_ADVICE = {
+    "write http:// in place of https://": "write etcd+http://",
+    "the node with --tls-cert": "etcd with --cert-file",
+    "--tls-client-ca": "--trusted-ca-file",
+}
 
 
 class Etcd:
@@ -77,13 +82,14 @@ class Etcd:
 
     def __init__(self, address: Address) -> None:
         self._address, scheme = address, "https" if address.has_tls else "http"
-        self._members = [URL.build(scheme=scheme, host=host, port=port or PORT) for host, port in address.members]
+        self._members = [f"{scheme}://{addresses.Address(host, port or PORT)}" for host, port in address.members]
         """The first is asked."""
         self._is_chosen, self._choosing = False, asyncio.Lock()
         self._token: str | None = None
         self.replicas = self._revision = 0
         self._widths: dict[bytes, tuple[int, int]] = {}
-        self._http = aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0), timeout=aiohttp.ClientTimeout())
+        self._http = Connections(self._members, address.credentials)
+        self._http.open()
 
     async def ready(self) -> None:
         """Chooses a member that answers."""
@@ -164,7 +170,8 @@ class Etcd:
         """Begins a revision early: a watch from the very revision of a compaction misses its deletions unnoticed."""
         request = {"create_request": {"key": first, "range_end": end, "start_revision": after, "prev_kv": True}}
         member, unread = self._members[0], bytearray()
-        async with self._asking(member), await self._alive(member, self._post(member, "watch", request)) as answer:
+        async with self._asking(member), AsyncExitStack() as stack:
+            answer = await self._alive(member, stack.enter_async_context(self._post(member, "watch", request)))
             while chunk := await self._alive(member, answer.content.readany()):
                 unread += chunk
                 if b"\n" in chunk:
@@ -200,7 +207,7 @@ class Etcd:
     async def _call(self, path: str, request: object, *, needs_leader: bool = True) -> Any:
         member = self._members[0]
         try:
-            async with self._asking(member), await self._post(member, path, request, needs_leader) as answer:
+            async with self._asking(member), self._post(member, path, request, needs_leader) as answer:
                 result = _result(await answer.read())
         except asyncio.CancelledError:
             self._turn_from(member)
@@ -208,20 +215,19 @@ class Etcd:
         self._revision = max(self._revision, _revision(result))
         return result
 
-    async def _post(self, member: URL, path: str, request: object, needs_leader: bool = True) -> aiohttp.ClientResponse:
+    def _post(
+        self, member: str, path: str, request: object, needs_leader: bool = True
+    ) -> AbstractAsyncContextManager[aiohttp.ClientResponse]:
         headers = {"Content-Type": "application/json"}
         if needs_leader:  # a member that is cut off then refuses at once, and ends its watches
             headers["Grpc-Metadata-Hasleader"] = "true"
         if self._token:
             headers["Authorization"] = self._token
         body = io.BytesIO(msgspec.json.encode(request))
-        return await self._http.post(member / "v3" / path, data=body, headers=headers, **self._how())
-
-    def _how(self) -> dict[str, Any]:
-        return {"allow_redirects": False, "ssl": self._address.credentials.context() if self._address.has_tls else True}
+        return self._http.request(member, "POST", f"/v3/{path}", aiohttp.ClientTimeout(), headers, body, False)
 
     @asynccontextmanager
-    async def _asking(self, member: URL) -> AsyncIterator[None]:
+    async def _asking(self, member: str) -> AsyncIterator[None]:
         """Says what a failure means for the data, and sees to it that the next try goes better."""
         token = self._token
         try:
@@ -237,22 +243,23 @@ class Etcd:
         except (errors.Unavailable, errors.OutcomeUnknown):
             self._turn_from(member)
             raise
+        except errors.NoNodeReachable as fault:
+            self._turn_from(member)
+            raise errors.Unavailable(f"{member} is out of reach ({fault}); nothing was sent. Try again.") from fault
         except (aiohttp.ClientError, OSError) as error:
             self._turn_from(member)
-            if isinstance(error, aiohttp.ClientConnectorError):
-                raise _unreachable([f"{member}: {_why(error)}"]) from error
-            raise errors.OutcomeUnknown(f"{member}: {_why(error)}") from error
+            raise errors.OutcomeUnknown(f"the answer of {member} broke off") from error
 
-    def _turn_from(self, member: URL) -> None:
+    def _turn_from(self, member: str) -> None:
         if self._members[0] == member:
             self._members, self._is_chosen = [*self._members[1:], member], False
 
     async def _choose(self) -> None:
-        async def greeted(place: int, member: URL) -> tuple[URL, str | None]:
+        async def greeted(place: int, member: str) -> tuple[str, errors.KvstoreError | None]:
             await asyncio.sleep(place * HEAD_START_S)
             return member, await self._fault_of(member)
 
-        greetings, faults = [asyncio.ensure_future(greeted(*one)) for one in enumerate(self._members)], []
+        greetings, faults = [asyncio.ensure_future(greeted(*one)) for one in enumerate(self._members)], {}
         try:
             for greeting in asyncio.as_completed(greetings):
                 member, fault = await greeting
@@ -260,20 +267,20 @@ class Etcd:
                     self._members.sort(key=lambda one: one != member)
                     self._is_chosen = True
                     return
-                faults.append(f"{member}: {fault}")
+                faults[member] = fault
         finally:
             for task in greetings:
                 task.cancel()
         raise _unreachable(faults)
 
-    async def _fault_of(self, member: URL) -> str | None:
+    async def _fault_of(self, member: str) -> errors.KvstoreError | None:
         try:
-            async with self._http.get(member / "version", **self._how()) as answer:
-                return None if b"etcdserver" in await answer.read() else "it is no etcd, or wants etcds://"
-        except (aiohttp.ClientError, OSError) as error:
-            return _why(error)
+            answer = await self._http.ask(member, "GET", "/version", GREETING_S, with_token=False)
+        except errors.KvstoreError as fault:
+            return fault
+        return None if b"etcdserver" in answer.body else errors.NoNodeReachable("what answers there is no etcd")
 
-    async def _alive(self, member: URL, work: Awaitable[T]) -> T:
+    async def _alive(self, member: str, work: Awaitable[T]) -> T:
         """Waits for as long as the member shows signs of life. Raises TimeoutError."""
         task = asyncio.ensure_future(work)
         try:
@@ -320,18 +327,14 @@ def _error(words: str) -> errors.KvstoreError:
     return errors.OutcomeUnknown(words)
 
 
-def _unreachable(faults: list[str]) -> errors.NoNodeReachable:
-    return errors.NoNodeReachable(f"No member of etcd could be asked, and nothing was sent ({'; '.join(faults)}).")
-
-
-def _why(error: Exception) -> str:
-    if fault := tls_fault(error):
-        return fault.replace("--tls-client-ca", "--trusted-ca-file")
-    if isinstance(error, aiohttp.ClientConnectorError) and isinstance(error.os_error, ConnectionRefusedError):
-        return "nothing listens there"
-    if isinstance(error, aiohttp.ClientSSLError | aiohttp.ServerDisconnectedError | aiohttp.ClientOSError):
-        return f"{error}; etcds:// is with TLS, etcd+http:// without"
-    return str(error) or "it is silent"
+def _unreachable(faults: Mapping[str, errors.KvstoreError]) -> errors.NoNodeReachable:
+    why = "; ".join(f"{member}: {fault}" for member, fault in faults.items())
+    for of_nodes, of_etcd in _ADVICE.items():
+        why = why.replace(of_nodes, of_etcd)
+    return errors.NoNodeReachable(
+        f"No member of etcd could be asked, and nothing was sent ({why}). See whether they run, and whether with TLS.",
+        is_lasting=all(fault.fields.get("is_lasting") for fault in faults.values()),
+    )
 
 
 def _revision(answer: Any) -> int:

@@ -34,9 +34,6 @@ from kvstore.engines.transactions import Transaction, is_blind, may_change
 from kvstore.errors import BadRequest, KvstoreError, LockHeld, OutcomeUnknown, Unsupported
 from kvstore.told import lock_lost
 
-_left_behind: list[Engine] = []
-"""Engines of a loop that has ended, or of a parent process: collecting them would close what is not ours to close."""
-
 
 class EngineStore:
     """The engine at an address. The methods are described in client/store.py."""
@@ -56,8 +53,6 @@ class EngineStore:
 
     async def open(self) -> None:
         """Nothing is sent before the first call."""
-        if self._engine is not None:
-            _left_behind.append(self._engine)
         self._engine, self._leases = self._make(self._address), Leases()
         self._loop = asyncio.get_running_loop()
         self._turns: WeakValueDictionary[bytes, asyncio.Lock] = WeakValueDictionary()
@@ -65,10 +60,7 @@ class EngineStore:
 
     async def close(self) -> None:
         """Closes the connections, once the lines of locks are left."""
-        if self._engine is None:
-            return
-        if self._loop is not asyncio.get_running_loop():
-            _left_behind.append(self._engine)
+        if self._engine is None or self._loop is not asyncio.get_running_loop():
             return
         while self._cleaning:
             await asyncio.wait(self._cleaning)

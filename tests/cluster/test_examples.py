@@ -1,14 +1,18 @@
-"""Each file of examples/ runs to its end, although the node that it asks first dies under it."""
+"""Each file of examples/ runs to its end on every store, although the member that it asks first dies under it."""
 
 from __future__ import annotations
 
 import signal
 import subprocess
 import sys
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
 
+import pytest
+
+from tests.cluster.etcd import EtcdCluster
 from tests.cluster.harness import ClusterHarness, clean_environment
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
@@ -27,15 +31,33 @@ def hold_once_begun(example: subprocess.Popen[bytes]) -> None:
     example.send_signal(signal.SIGSTOP)
 
 
-def test_the_recipes_outlive_a_node(tmp_path: Path) -> None:
-    with ClusterHarness(tmp_path) as cluster, ThreadPoolExecutor() as threads, ExitStack() as stack:
-        environment, running = clean_environment(KVSTORE_ENDPOINTS=",".join(cluster.endpoints)), {}
+Mortal = tuple[str, Callable[[], None] | None]
+"""A store's address, and what kills its first member, if it has members."""
+
+
+@pytest.fixture(params=["file", "nodes", "etcd"])
+def store(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Mortal]:
+    if request.param == "file":
+        yield f"file:{tmp_path / 'app.db'}", None
+    elif request.param == "nodes":
+        with ClusterHarness(tmp_path) as cluster:
+            yield ",".join(cluster.endpoints), lambda: cluster.kill("n1")
+    else:
+        with EtcdCluster(tmp_path) as etcd:
+            yield etcd.address, lambda: etcd.kill(0)
+
+
+def test_the_recipes_outlive_a_member(store: Mortal) -> None:
+    address, kill = store
+    with ThreadPoolExecutor() as threads, ExitStack() as stack:
+        environment, running = clean_environment(KVSTORE_ENDPOINTS=address), {}
         for path in EXAMPLES.glob("*.py"):
             example = subprocess.Popen([sys.executable, "-u", path], bufsize=0, stdout=subprocess.PIPE, env=environment)
             running[path.stem] = stack.enter_context(example)
             stack.callback(example.kill)
-        list(threads.map(hold_once_begun, running.values()))
-        cluster.kill("n1")
+        if kill is not None:
+            list(threads.map(hold_once_begun, running.values()))
+            kill()
         for example in running.values():
             example.send_signal(signal.SIGCONT)
         ends = {name: (one.communicate()[0].decode().splitlines()[-1], one.returncode) for name, one in running.items()}

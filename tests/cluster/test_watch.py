@@ -21,7 +21,7 @@ from tests.cluster.harness import ClusterHarness, wait_until
 from tests.cluster.links import Links
 from tests.cluster.test_changes import do, wait_said
 from tests.cluster.test_tokens import ROOT, ask
-from tests.contracts.test_watch_contract import kinds
+from tests.contracts.stores.test_watches import kinds
 from tests.deploy.test_other_origins import browsing
 from tests.kvstore.verify.test_timeline import needs_chromium
 

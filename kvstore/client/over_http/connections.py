@@ -21,6 +21,7 @@ import weakref
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
+from io import BytesIO
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any
 
@@ -134,7 +135,7 @@ class Connections:
         connect_s = CONNECT_TIMEOUT_S if len(self.endpoints) == 1 else CONNECT_TIMEOUT_AMONG_S
         limits = aiohttp.ClientTimeout(total=timeout_s, sock_connect=min(connect_s, timeout_s / 2))
         try:
-            async with self._request(endpoint, method, target, limits, headers, body, with_token) as response:
+            async with self.request(endpoint, method, target, limits, headers, body, with_token) as response:
                 return NodeAnswer(response.status, response.headers, await response.read(), endpoint)
         except TimeoutError as error:
             why = f"no answer within {timeout_s:.2g} s"
@@ -147,18 +148,19 @@ class Connections:
     ) -> AbstractAsyncContextManager[aiohttp.ClientResponse]:
         """A GET whose answer has no end. Raises what aiohttp does, too."""
         limits = aiohttp.ClientTimeout(sock_connect=CONNECT_TIMEOUT_S, sock_read=silence_s)
-        return self._request(endpoint, "GET", target, limits, headers, b"", with_token=True)
+        return self.request(endpoint, "GET", target, limits, headers, b"", with_token=True)
 
-    def _request(
+    def request(
         self,
         endpoint: str,
         method: str,
         target: str,
         limits: aiohttp.ClientTimeout,
         headers: Mapping[str, str],
-        body: bytes,
+        body: bytes | BytesIO,
         with_token: bool,
     ) -> AbstractAsyncContextManager[aiohttp.ClientResponse]:
+        """Any request, once, whose answer the caller reads. Raises what aiohttp does, too."""
         url = self._urls.get(endpoint, endpoint)
         who = self._credentials.headers() if with_token and url == endpoint else {}
         return self._session.request(

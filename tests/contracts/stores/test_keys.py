@@ -1,41 +1,22 @@
-"""What every store promises to the client: the same values, the same refusals, the same limits.
-
-A file keeps it, and nodes do: one is reached over a real socket here, and behind that stands an honest store in memory.
-"""
+"""What every store promises to the client: the same values, the same refusals, the same limits."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack
-from pathlib import Path
 
 import pytest
 
 import kvstore
 from kvstore import Delete, Fence, Get, Put
 from kvstore.client.asynchronous import AsyncClient
-from kvstore.config import NodeConfig
-from kvstore.http.server import HttpServer
 from kvstore.limits import VALUE_BYTES_MAX
-from kvstore.metrics import Metrics
-from tests.kvstore.http.conftest import CONFIG
-from tests.kvstore.http.honest_backend import NOW_MS, HonestBackend, ThreeNodes
-from tests.kvstore.http.honest_locks import HonestLocks
 
 
-@pytest.fixture(params=["file", "nodes"])
-async def db(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[AsyncClient]:
-    async with AsyncExitStack() as stack:
-        if request.param == "file":
-            made = kvstore.open_async(tmp_path / "app.db")
-        else:
-            config = NodeConfig(**CONFIG)
-            server = HttpServer(config, HonestBackend(), HonestLocks(), ThreeNodes(), Metrics(), lambda: NOW_MS)
-            await server.start()
-            stack.push_async_callback(server.stop, 1.0)
-            made = kvstore.connect_async(f"127.0.0.1:{server.address.port}")
-        yield await stack.enter_async_context(made)
+@pytest.fixture
+async def db(client: AsyncClient) -> AsyncClient:
+    """Of an empty store."""
+    await client.delete_prefix("", all=True)
+    return client
 
 
 async def test_conditions(db: AsyncClient) -> None:
@@ -68,7 +49,7 @@ async def test_updates_lose_nothing(db: AsyncClient) -> None:
     assert value is not None
     assert value.text == "20"
     assert await db.update("n", lambda found: None) is None
-    assert await db.get("n") == value, "it was left as it is"
+    assert await db.get("n", newer_than=value) is None, "it was left as it is"
 
 
 BAD = {
@@ -187,11 +168,11 @@ async def test_a_lock_is_held_by_one_and_its_fence_grows(db: AsyncClient) -> Non
             await late("l", "x" * 32, timeout_s=None)
 
 
-async def test_a_vote_is_decided_once(db: AsyncClient) -> None:
-    assert await db.vote_result("v") is None
-    first = await db.vote("v", "one", {"n": [1]})
+async def test_a_vote_is_decided_once(db: AsyncClient, key: str) -> None:
+    assert await db.vote_result(key) is None
+    first = await db.vote(key, "one", {"n": [1]})
     assert (first.winner, first.value, first.is_new) == ("one", {"n": [1]}, True)
-    for later in (await db.vote("v", "other"), await db.vote_result("v")):
+    for later in (await db.vote(key, "other"), await db.vote_result(key)):
         assert later is not None
         assert (later.winner, later.value, later.is_new, later.decided_at) == (
             "one",

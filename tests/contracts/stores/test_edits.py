@@ -1,10 +1,10 @@
-"""Edits, transactions, idempotency keys and sessions, by client and command: a file and real nodes give the same."""
+"""Edits, transactions, idempotency keys and sessions, by client and command: every store gives the same."""
 
 from __future__ import annotations
 
-import itertools
 import json
-from collections.abc import Callable, Iterator
+import secrets
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
@@ -14,40 +14,24 @@ import pytest
 
 import kvstore
 from kvstore import Append, Client, Compare, Delete, Fence, Get, GetSet, Incr, Put, Touch
+from kvstore.client.stores import kind_of, path_of
 from kvstore.limits import VALUE_BYTES_MAX
 from tests.cluster.cli_runner import Cli, Ended
-from tests.cluster.harness import ClusterHarness, kvstore_command, wait_until
+from tests.cluster.harness import kvstore_command, wait_until
 
 Run = Callable[..., Ended]
 WITHOUT_NODES = Cli(["no://address"])
-_numbers = itertools.count()
-
-
-@pytest.fixture(scope="module", params=["file", pytest.param("nodes", marks=pytest.mark.cluster)])
-def where(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path | list[str]]:
-    folder = tmp_path_factory.mktemp("edits")
-    if request.param == "file":
-        yield folder / "app.db"
-    else:
-        with ClusterHarness(folder) as cluster:
-            yield cluster.endpoints
-
-
-@pytest.fixture(scope="module")
-def db(where: Path | list[str]) -> Iterator[Client]:
-    with kvstore.open(where, timeout=30) if isinstance(where, Path) else kvstore.connect(where, timeout=30) as client:
-        yield client
 
 
 @pytest.fixture
-def cli(where: Path | list[str]) -> Run:
-    return partial(WITHOUT_NODES, "--file", str(where)) if isinstance(where, Path) else Cli(where)
+def cli(address: str) -> Run:
+    return partial(WITHOUT_NODES, "--file", path_of(address)) if kind_of(address) == "file" else Cli([address])
 
 
 @pytest.fixture
-def key() -> str:
-    """The test's own, and the prefix of its others."""
-    return f"ä {next(_numbers)}/"
+def once() -> str:
+    """An idempotency key."""
+    return secrets.token_hex()
 
 
 def held(db: Client | kvstore.Session, key: str, **how: Any) -> kvstore.Value:
@@ -84,7 +68,7 @@ def test_append_getset_and_exists(db: Client, key: str) -> None:
         db.append(key, "late", if_match=None)
 
 
-def test_times_to_live(db: Client, key: str) -> None:
+def test_times_to_live(db: Client, key: str, brief: float) -> None:
     assert db.touch(key, 10) is False
     db.incr(key, ttl=1_000)
     db.incr(key, ttl=5_000)
@@ -92,7 +76,7 @@ def test_times_to_live(db: Client, key: str) -> None:
     assert 500 < db.txn([Get(key)])[0].expires_in <= 1_000
     assert db.touch(key, None) is True
     assert held(db, key).expires_in is None
-    db.touch(key, 0.1)
+    db.touch(key, brief)
     wait_until(lambda: db.txn([Get(key)]) == [None], "the value to expire")
     assert db.incr(key) == 1
 
@@ -103,15 +87,15 @@ def test_reads_by_version(db: Client, key: str) -> None:
     assert db.get(key, newer_than=second) is None
 
 
-def test_prefixes(db: Client, key: str) -> None:
+def test_prefixes(db: Client, once: str, key: str) -> None:
     db.batch([Put(f"{key}a/{number}", "") for number in range(1_000)])
     db.batch([Put(f"{key}a/last", ""), Put(f"{key}b", "")])
     told: list[int] = []
     assert db.count(key, progress=told.append) == 1_002
-    assert db.delete_prefix(f"{key}a/", progress=told.append, idempotency_key="sweep") == 1_001
+    assert db.delete_prefix(f"{key}a/", progress=told.append, idempotency_key=once) == 1_001
     assert (told[0], told[-1], told.count(1_000)) == (1_000, 1_001, 2)
     db.put(f"{key}a/new", "")
-    assert db.delete_prefix(f"{key}a/", idempotency_key="sweep") == 1_001
+    assert db.delete_prefix(f"{key}a/", idempotency_key=once) == 1_001
     assert db.count(key) == 2
 
 
@@ -164,21 +148,21 @@ WRITES: dict[str, Callable[..., object]] = {
 
 
 @pytest.mark.parametrize("name", WRITES)
-def test_the_same_call_again_changes_nothing_more(db: Client, key: str, name: str) -> None:
+def test_the_same_call_again_changes_nothing_more(db: Client, once: str, key: str, name: str) -> None:
     db.put(key, "1")
-    first = WRITES[name](db, key, idempotency_key=name)
+    first = WRITES[name](db, key, idempotency_key=once)
     since = db.put(key, "1")
-    assert WRITES[name](db, key, idempotency_key=name) == first
+    assert WRITES[name](db, key, idempotency_key=once) == first
     assert held(db, key).version == since.version
     with pytest.raises(kvstore.BadRequest) as refusal:
-        WRITES[name](db, key + "other", idempotency_key=name)
+        WRITES[name](db, key + "other", idempotency_key=once)
     assert refusal.value.code == "idempotency-key-reused"
 
 
-def test_a_failed_condition_is_told_again(db: Client, key: str) -> None:
+def test_a_failed_condition_is_told_again(db: Client, once: str, key: str) -> None:
     for _ in range(2):
         with pytest.raises(kvstore.OutOfRange) as refusal:
-            db.incr(key, -1, min=0, idempotency_key="too early")
+            db.incr(key, -1, min=0, idempotency_key=once)
         assert refusal.value.value == 0
         db.put(key, "5")
 
@@ -223,9 +207,9 @@ def test_what_means_nothing_is_refused(db: Client) -> None:
 # -- the command line --------------------------------------------------------------------------------------------------
 
 
-def test_commands_for_one_key(cli: Run, key: str) -> None:
+def test_commands_for_one_key(cli: Run, once: str, key: str) -> None:
     assert (cli("exists", key).code, cli("touch", key, "--ttl", "never").code, cli("get", key).code) == (3, 3, 3)
-    assert [cli("incr", key, "--by", "-5", "--idempotency-key", "command").out for _ in range(2)] == [b"-5\n"] * 2
+    assert [cli("incr", key, "--by", "-5", "--idempotency-key", once).out for _ in range(2)] == [b"-5\n"] * 2
     assert cli("incr", key, "--min", "0").code == 4
     older = cli("append", key, "-", stdin=b"\xff").json()["version"]
     assert cli("getset", key, "new").out == b"-5\xff"

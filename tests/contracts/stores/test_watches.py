@@ -1,28 +1,16 @@
-"""Watches: a file and a cluster give the same. Of five nodes the one that is asked holds only some of the keys."""
+"""Watches: every store gives the same."""
 
 from __future__ import annotations
 
 import asyncio
 import pickle
-from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 import kvstore
 from kvstore import Client, Compare, Delete, Event, Get, Incr, Put, Watch
-from tests.cluster.harness import ClusterHarness
-
-
-@pytest.fixture(scope="module", params=["file", pytest.param("nodes", marks=pytest.mark.cluster)])
-def db(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Client]:
-    folder = tmp_path_factory.mktemp("watch")
-    if request.param == "file":
-        with kvstore.open(folder / "app.db", timeout=30) as client:
-            yield client
-    else:
-        with ClusterHarness(folder, 5) as cluster, kvstore.connect(cluster.endpoints, timeout=30) as client:
-            yield client
+from kvstore.client.stores import kind_of
 
 
 def take(watch: Watch, count: int = 1) -> list[Event]:
@@ -54,8 +42,8 @@ def test_each_write_is_an_event(db: Client) -> None:
         assert kinds(watch, 2) == {("put", "a/1"), ("delete", "a/2")}
 
 
-def test_what_changes_nothing_is_no_event(db: Client) -> None:
-    db.put("b/there", "1", w="all")
+def test_what_changes_nothing_is_no_event(db: Client, address: str) -> None:
+    db.put("b/there", "1", w="all" if kind_of(address) == "cluster" else None)
     with db.watch("") as watch:
         with pytest.raises(kvstore.ConditionFailed):
             db.txn([Put("b/there", "2"), Put("b/new", "2")], [Compare("b/z", exists=True)])
@@ -67,11 +55,15 @@ def test_what_changes_nothing_is_no_event(db: Client) -> None:
         assert kinds(watch) == {("put", "b/last")}
 
 
-def test_an_expiry_is_an_event_though_nobody_reads(db: Client) -> None:
+def test_an_expiry_is_an_event_though_nobody_reads(db: Client, brief: float) -> None:
     with db.watch("c/") as watch:
-        written = db.put("c/brief", "", ttl=0.2)
+        written = db.put("c/brief", "", ttl=brief)
         event = next(event for event in watch if event.kind != "put")
         assert (event.kind, event.version) == ("expire", written.version)
+        db.put("c/long", "", ttl=600)
+        deleted = db.delete("c/long")
+        event = next(event for event in watch if event.kind != "put")
+        assert (event.kind, event.version) == ("delete", deleted.version)
 
 
 def test_it_goes_on_behind_an_id_or_reads_anew(db: Client) -> None:

@@ -1,0 +1,67 @@
+"""Fences, the line, permits and leases: every store gives the same."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+import kvstore
+from kvstore import AsyncClient, Client
+from tests.cluster.waiting import until
+
+
+async def in_line(client: AsyncClient, name: str, count: int) -> None:
+    async def are_there() -> bool:
+        info = await client.lock_info(name)
+        return info is not None and info.waiters == count
+
+    await until(are_there, f"{count} to wait")
+
+
+def test_a_fenced_read_keeps_the_version_and_its_fence_outlives_the_value(db: Client, key: str) -> None:
+    with db.lock(key) as lock:
+        earlier, written = lock.fenced, db.put(key, "1", fence=lock)
+    with db.lock(key) as lock:
+        db.get(key, fence=lock)
+    db.delete(key, if_match=written)
+    late = db.batch([kvstore.Put(key, "2", fence=earlier), kvstore.Get(key, earlier)])
+    assert [*map(type, late)] == [kvstore.Fenced] * 2
+
+
+async def test_who_waits_gets_it_in_order_and_who_gives_up_is_passed_over(client: AsyncClient, key: str) -> None:
+    granted, waiting = [], []
+
+    async def take_turn(number: int) -> None:
+        async with client.lock(key):
+            granted.append(number)
+
+    async with asyncio.TaskGroup() as tasks, client.lock(key):
+        for number in range(4):
+            waiting.append(tasks.create_task(take_turn(number)))
+            await in_line(client, key, number + 1)
+        with pytest.raises(kvstore.LockHeld):
+            await client.lock(key, wait=0.05).acquire()
+        waiting[1].cancel()
+        await in_line(client, key, 3)
+    assert granted == [0, 2, 3]
+
+
+def test_permits(db: Client, key: str) -> None:
+    with db.lock(key, permits=2, owner="a"):
+        with pytest.raises(kvstore.LockHeld, match="2 permits"):
+            db.lock(key, permits=3, wait=0).acquire()
+        with db.lock(key, permits=2, owner="b"):
+            assert [holder.owner for info in db.locks(key) for holder in info.holders] == ["a", "b"]
+            with pytest.raises(kvstore.LockHeld):
+                db.lock(key, permits=2, wait=0).acquire()
+
+
+async def test_a_dead_leader_is_followed_when_its_lease_is_over(client: AsyncClient, key: str, brief: float) -> None:
+    store = await client._opened()
+    dead = await store.acquire(key, owner="dead", ttl_s=max(1, brief), wait_s=0, permits=1, timeout_s=None)
+    async with client.election(key, candidate="next") as election:
+        assert await election.leader() == kvstore.Leader(key, "next", election.term)
+        assert election.term > dead.fence
+        with pytest.raises(kvstore.LockLost):
+            await store.renew(key, dead.token, timeout_s=None)

@@ -1,0 +1,18 @@
+"""The README's example runs on every store, with nothing changed but the address."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+from kvstore import Client
+
+README = Path(__file__).parents[3] / "README.md"
+
+
+def test_the_first_example(db: Client, address: str) -> None:
+    example = re.findall(r"```python\n(.*?)```", README.read_text("utf-8"), re.DOTALL)[0]
+    example, replaced = re.subn(r"connect\(.*?\)", "connect(address, timeout=30)", example)
+    assert replaced == 1
+    exec(example, {"address": address})
+    assert [entry.text for entry in db.list("visits", values=True)] == ["1"]
