@@ -114,9 +114,19 @@ class Etcd:
         for begin in range(0, len(keys), self.writes_max):
             how = {"serializable": not is_strong, "revision": at}
             ranges = [{"request_range": {"key": key, **how}} for key in keys[begin : begin + self.writes_max]]
-            answer = await self._call("kv/txn", {"success": ranges}, needs_leader=is_strong)
+            try:
+                answer = await self._call("kv/txn", {"success": ranges}, needs_leader=is_strong)
+            except errors.DiskFull:  # a full etcd refuses even transactions that only read
+                return await self._read_one_by_one(keys, is_strong, at)
             cells += [_cell(kv) for one in answer["responses"] for kv in one["response_range"].get("kvs", ())]
             at = at or _revision(answer)
+        return Found(cells, at)
+
+    async def _read_one_by_one(self, keys: Sequence[bytes], is_strong: bool, at: int) -> Found:
+        cells: list[Cell] = []
+        for key in keys:
+            found = await self.scan(key, key + b"\0", 1, is_strong=is_strong, at=at)
+            cells, at = cells + found.cells, found.revision
         return Found(cells, at)
 
     async def scan(

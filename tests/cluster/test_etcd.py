@@ -243,7 +243,7 @@ def test_lower_limits_than_the_usual(tmp_path: Path) -> None:
         with pytest.raises(kvstore.DiskFull, match="quota"):  # noqa: PT012 - nobody knows which write it will be
             while True:
                 written.append(db.put(f"large {len(written)}", bytes(100_000)))
-        assert db.count() == 50 + len(written)
+        assert (db.count(), db.exists("0")) == (50 + len(written), True)
 
 
 @pytest.mark.usefixtures("patient")
