@@ -105,7 +105,18 @@ def installed(request: pytest.FixtureRequest, archives: Path, tmp_path: Path) ->
     programs = tmp_path / "environment" / "bin"
     (archive,) = archives.glob(f"*.{request.param}")
     versions = oldest() if request.param == "tar.gz" else []
-    run(sys.executable, "-m", "pip", "--python", programs / "python", "install", "--quiet", archive, *versions)
+    run(
+        sys.executable,
+        "-m",
+        "pip",
+        "--python",
+        programs / "python",
+        "install",
+        "-q",
+        "--no-compile",
+        archive,
+        *versions,
+    )
     return programs
 
 

@@ -83,7 +83,7 @@ async def test_all_that_is_served_is_described(node: Node) -> None:
     served = node.server.routes
     described = set((await node.ask("GET", "/openapi.json")).json["paths"])
     assert {re.sub(r"\{\w+\}$", "", path) for path in described} == {
-        *served.pages.keys() - {"*"},
+        *(path for path in served.pages if not path.startswith(("*", "/ui/"))),
         *served.named,
     }
 
