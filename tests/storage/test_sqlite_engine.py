@@ -361,7 +361,7 @@ async def test_listings_of_large_values_are_read_in_steps(tmp_path: Path, monkey
     fetch: Callable[..., object] = reader._scans.fetch
 
     async def counted(*query: object) -> list[object]:
-        rows = list(await fetch(sql, parameters))  # type: ignore[misc]
+        rows = list(await fetch(*query))  # type: ignore[misc]
         fetched.append(len(rows))
         return rows
 
