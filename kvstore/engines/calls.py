@@ -31,6 +31,8 @@ PATIENCE_S = 1.0
 SLOW_BYTES_PER_S = 1 << 20
 """A large commit is given that much longer."""
 PAUSE_S_MIN, PAUSE_S_MAX = 0.004, 0.1
+LAST_SHARE = 0.15
+"""Of a call's time. Who loses to others so late gives up: another try could only end unknown."""
 AT_ONCE = 16
 """Requests of one call."""
 PASSING = (Unavailable, NoNodeReachable, OutcomeUnknown)
@@ -96,6 +98,8 @@ class Call:
             await self._pause(error)
             return None
         if revision is None:
+            if self.left_s < self.timeout_s * LAST_SHARE and not self.is_in_doubt:
+                raise contended()
             await self._pause(contended())
         return revision
 

@@ -205,7 +205,6 @@ class EngineStore:
         token, call, ttl_ms = secrets.token_hex(24), self._call(timeout_s), checks.lease_ms(ttl_s * 1000)
         wish = Wish(checks.owner("owner", owner), token_digest(token), ttl_ms, checks.permits(permits))
         wait = locks.Wait(call, checks.lock_name(name.encode()), wish, checks.wait_s(wait_s * 1000))
-        await self._leases.check(call, ttl_ms)
         try:
             grant = await wait.granted()
         except BaseException as error:

@@ -241,10 +241,12 @@ def test_an_interrupted_import_carries_on(
 
     target = tmp_path / "target"
     exporting = cli.started("export", str(target), "--prefix", prefix, "--concurrency", "1")
-    wait_until(lambda: len(contents(target)) >= 50 if target.exists() else False, "the first files to arrive")
+    wait_until(lambda: len(contents(target)) > 50 if target.exists() else False, "the first files to arrive")
     exporting.send_signal(number)
     exporting.communicate(timeout=60)
     half = contents(target)
+    if number == signal.SIGKILL:  # what was being written stays in the export's own folder until the next run
+        half = {name: value for name, value in half.items() if not name.startswith(".kvstore-export/")}
     assert 50 <= len(half) < MANY
     assert half.items() <= before.items()  # whole files and nothing else
     exported = cli("export", str(target), "--prefix", prefix)
