@@ -1,7 +1,7 @@
 """TLS for many connections with small messages: each step is taken for all of one turn of the loop, then the next.
 
 Kernel, OpenSSL and interpreter push each other out of the processor's caches. Taking turns for each request, they make
-TLS cost twice as much. A connection has one small message held back at most, in each direction.
+TLS half as dear again. A connection has one small message held back at most, in each direction.
 """
 
 from __future__ import annotations
