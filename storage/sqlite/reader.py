@@ -107,7 +107,7 @@ class Reader:
         end = end_of_prefix(prefix)
         sql = schema.scan_records(values, bounded=end is not None)
         bounds = () if end is None else (end,)
-        step, room = ROWS_PER_STEP, value_bytes_max if values else None
+        step, room = (min(ROWS_PER_STEP, limit + 1), value_bytes_max) if values else (ROWS_PER_STEP, None)
         entries: list[ScanEntry] = []
         value_bytes = 0
         while True:
