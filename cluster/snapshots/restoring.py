@@ -38,7 +38,7 @@ _NOT_BEGUN = "This restore did not begin here: the cluster was emptied since, or
 
 
 class Part(Struct, frozen=True, forbid_unknown_fields=True):
-    """Of a restore. The first has no entries."""
+    """Of a restore. The first and the last have no entries."""
 
     backup: Annotated[str, Meta(min_length=1, max_length=64)]
     version: Ballot = NONE
@@ -69,7 +69,7 @@ class Restoring:
         clock.absorb(part.version)
         ballots = clock.ticks(ENTRIES_MAX)  # before the mark is read: a late part loses against what follows the end
         mark = Mark.decode(await self._mark.read(STEP_S))
-        if mark.backup == part.backup and mark.is_done and part.is_last and not part.entries:
+        if mark.backup == part.backup and mark.is_done and part.is_last:
             return
         if mark.backup != part.backup or mark.is_done:
             if part.entries or part.is_last:  # to begin with it would pass a part off as the whole

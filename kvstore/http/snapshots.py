@@ -108,6 +108,8 @@ async def restore(visit: Visit) -> Answer:
 
 def _check(part: Part, value_bytes_max: int) -> list[tokens.Token]:
     """Raises KvstoreError for what no application could have written here; the tokens in it."""
+    if part.is_last and part.entries:  # it may be refused at its very end, which must mean that nothing was written
+        raise checks.bad("entries", "the last part has none; send them in one before it")
     largest = max([part.value_bytes, *(len(one.value or b"") for one in part.entries if one.is_value)])
     if largest > value_bytes_max:
         detail = f"The backup has a value of {largest:,} bytes, and nothing was changed. Raise --value-bytes-max."
