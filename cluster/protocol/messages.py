@@ -254,6 +254,8 @@ class Forward(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=4):
     needed: int
     budget_ms: int
     """Milliseconds left when it was sent."""
+    passes: int = 0
+    """How often former primaries have passed it on. Older nodes skip it."""
 
 
 class ForwardMany(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=8):

@@ -11,6 +11,7 @@ import pytest
 from structlog.testing import capture_logs
 
 from kvstore.cluster.ballot_clock import AHEAD_MS_MAX
+from kvstore.cluster.coordination.writing.succession import PASSES_MAX
 from kvstore.cluster.levels import Level
 from kvstore.cluster.locks.outcomes import LockGranted, LockReleased
 from kvstore.cluster.membership.failure_detector import HEARTBEAT_INTERVAL_S
@@ -29,12 +30,12 @@ from kvstore.cluster.protocol.messages import (
     Unfit,
 )
 from kvstore.cluster.repair.disk_watch import ENOUGH, INTERVAL_S, RESERVE_BYTES
-from kvstore.cluster.requests import Found, NoRoom, Unavailable, Unknown, Written
+from kvstore.cluster.requests import Condition, ConditionKind, Found, NoRoom, Unavailable, Unknown, Written
 from kvstore.storage.ballot import NONE, ballot_of
 from kvstore.storage.engine import DiskFull
 from kvstore.storage.record import Record
 from tests.coordination.lockers import Locker
-from tests.coordination.three_nodes import Cluster, Fate, form_cluster
+from tests.coordination.three_nodes import Cluster, Fate, form_cluster, until
 from tests.coordination.virtual_time import WALL_START_MS
 
 KEY = b"key"
@@ -382,6 +383,23 @@ async def test_a_node_with_a_full_disk_reads_and_does_not_write() -> None:
     for level in LEVELS:
         written = await cluster.put(0, KEY, b"after", level=level, needed=3)
         assert isinstance(written, Written)
+
+
+@pytest.mark.parametrize("kind", [ConditionKind.ALWAYS, ConditionKind.IF_VERSION])
+async def test_a_write_is_done_while_two_nodes_take_each_other_for_its_primary(kind: ConditionKind) -> None:
+    """Both have just handed over to a third, so they pass writes on; then one's disk fills, and only it knows."""
+    cluster = await form_cluster()
+    key, first = cluster.key_led_by(0), cluster.nodes[0]
+    written = await cluster.put(0, key, b"before", needed=3)
+    assert isinstance(written, Written)
+    third = cluster.topology.replicas_of(key)[2]
+    cluster.nodes[third].fitness.on_fit()
+    await asyncio.sleep(HEARTBEAT_INTERVAL_S)
+    cluster.network.treat(Fate.LOST, Heartbeat)
+    first.engine.folder.bytes_free = RESERVE_BYTES - 1
+    await until(lambda: first.fitness.bars)
+    assert isinstance(await cluster.put(0, key, None, condition=Condition(kind, written.version)), Written)
+    assert first.coordinator.forwarded <= PASSES_MAX
 
 
 async def test_a_full_disk_is_not_filled_with_words_about_it(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -30,8 +30,8 @@ class Batch(msgspec.Struct, eq=False):
     on_outcomes: OnOutcomes
     hint_s: float = float("inf")
     """From when on this node keeps them as hints if no replica has answered: of eventual writes for one copy."""
-    is_passed_on: bool = False
-    """By this node, as their former primary: see succession.py. If they come back, they stay."""
+    passes: int = 0
+    """How often former primaries have passed them on: see succession.py."""
     is_folded: bool = False
     """Its put stands for edits whose versions lie below its first ballot, so it can't begin anew: see coalescing.py."""
 
@@ -60,6 +60,13 @@ def batch_of_one(
 ) -> Batch:
     """A single change."""
     return Batch(((key, change),), needed, deadline_s, partial(tell_alone, on_outcome))
+
+
+def by_itself(write: Write, on_outcome: Callable[[Any], None]) -> Batch:
+    """A change out of its batch, of whose outcome somebody else is told."""
+    batch, place = write
+    told = partial(tell_alone, on_outcome)
+    return Batch((batch.changes[place],), batch.needed, batch.deadline_s, told, passes=batch.passes)
 
 
 def tell_alone(on_outcome: Callable[[Any], None], outcomes: Sequence[tuple[int, Any]]) -> None:

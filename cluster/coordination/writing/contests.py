@@ -21,7 +21,7 @@ from typing import NamedTuple, TypeGuard, cast
 from msgspec.structs import replace
 
 from kvstore.cluster.coordination.drive import Context, Watched
-from kvstore.cluster.coordination.writing.batch import Batch, Write, batch_of_one, tell
+from kvstore.cluster.coordination.writing.batch import Batch, Write, by_itself, tell
 from kvstore.cluster.protocol.changes import Compute, Put
 from kvstore.cluster.protocol.edits import Edit
 from kvstore.cluster.protocol.intents import Lock
@@ -71,8 +71,7 @@ class Contests:
         if contest is not None:
             contest.enter(self._waiting(write, put.turn, told_by_s))
             return
-        ended = partial(self.ended, key, put, write, told_by_s)
-        self.propose(batch_of_one(*batch.changes[place], batch.needed, batch.deadline_s, ended))
+        self.propose(by_itself(write, partial(self.ended, key, put, write, told_by_s)))
 
     def _waiting(self, write: Write, turn: int, told_by_s: float, refusal: Conflict | None = None) -> _Waiting:
         """One who waits from now on; a turn of 0 is that of somebody new."""
@@ -171,11 +170,10 @@ class Contest(Watched):
         return None if latest.version == one.put.condition.version and latest is not one.refusal else latest
 
     def _propose(self, one: _Waiting) -> None:
-        contests, (batch, place) = self._contests, one.write
+        contests = self._contests
         self._proposed, self._moment_ends_s = contests.next_number(), contests.context.clock.monotonic_s() + MOMENT_S
         self.deadline_s = min(self.deadline_s, self._moment_ends_s)
-        ended = partial(self._ended, one, self._proposed)
-        contests.propose(batch_of_one(*batch.changes[place], batch.needed, batch.deadline_s, ended))
+        contests.propose(by_itself(one.write, partial(self._ended, one, self._proposed)))
 
     def _ended(self, one: _Waiting, proposed: int, outcome: Outcome) -> None:
         if proposed != self._proposed:  # it took so long that others went on

@@ -68,7 +68,7 @@ class Forwarding(Watched):
         changes = cast("list[tuple[bytes, Put]]", [batch.changes[place] for place in self._waiting.values()])
         request: Forward | ForwardMany
         if len(changes) == 1:
-            request = Forward(*changes[0], batch.needed, budget_ms)
+            request = Forward(*changes[0], batch.needed, budget_ms, batch.passes)
         else:  # only puts come in batches
             request = ForwardMany(changes, batch.needed, budget_ms)
         context.transport.send(primary, request, self._answered)
@@ -177,7 +177,8 @@ class Forwards:
                 self.admission.end(took_s, type(outcome) in (Written, Edited), type(outcome) is Unknown)
             respond(token, Forwarded(outcomes[0][1]) if is_alone else ForwardedMany(list(outcomes), is_last=not count))
 
-        self._primary.submit(Batch(changes, forward.needed, began_s + left_s, ended), range(count))
+        passes = forward.passes if isinstance(forward, Forward) else 0
+        self._primary.submit(Batch(changes, forward.needed, began_s + left_s, ended, passes=passes), range(count))
 
     def _why_unfit(self, left_s: float, changes: Sequence[tuple[bytes, Change]]) -> str | None:
         """Why nothing is done with these changes; None where they may be begun."""

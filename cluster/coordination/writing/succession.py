@@ -13,7 +13,7 @@ from collections.abc import Callable, Collection, Container
 from functools import partial
 
 from kvstore.cluster.coordination.drive import Context
-from kvstore.cluster.coordination.writing.batch import Write, batch_of_one, tell
+from kvstore.cluster.coordination.writing.batch import Write, by_itself, tell
 from kvstore.cluster.coordination.writing.forwarding import OfferToOthers
 from kvstore.cluster.coordination.writing.primary import Primary
 from kvstore.cluster.link.transport import ask
@@ -30,6 +30,8 @@ MEET_S = 0.2
 """Of that, for a predecessor that can't be asked."""
 PASS_ON_S = 1.0
 """For how long writes are passed on: until all nodes know who the primary is."""
+PASSES_MAX = 3
+"""Then a write stays where it is: until the next heartbeat, two nodes may each take the other for the primary."""
 LOOK_S = 0.002
 
 
@@ -133,10 +135,10 @@ class Succession:
         (batch, place), now_s = write, self._now_s()
         key, change = batch.changes[place]
         passes_on = self._has_retired or now_s < self._pass_on_until_s
-        may_travel = passes_on and not batch.is_passed_on and not isinstance(change, Compute)
+        may_travel = passes_on and batch.passes < PASSES_MAX and not isinstance(change, Compute)
         if may_travel and self._primary_of(key) not in (None, self._own_slot):
-            onward = batch_of_one(key, change, batch.needed, batch.deadline_s, partial(tell, write))
-            onward.is_passed_on = True
+            onward = by_itself(write, partial(tell, write))
+            onward.passes += 1
             self._primary.release(key)
             self._offer(onward, (0,), self._retired)
             return False

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import msgspec
+
 from kvstore.cluster.link.frames import Replies, Requests, decode_replies, decode_requests
 from kvstore.cluster.link.handshake import Proof, Rejected, decode_greeting
 from kvstore.cluster.protocol import moving_messages as moving
-from kvstore.cluster.protocol.messages import Alive, Heartbeat, OnTopology, Prepare, Read, UnderEpoch
+from kvstore.cluster.protocol.changes import SETTLE
+from kvstore.cluster.protocol.messages import Alive, Forward, Heartbeat, OnTopology, Prepare, Read, UnderEpoch
 from kvstore.storage.engine import Row
 
 REQUESTS = [
@@ -42,3 +45,8 @@ def test_protocol_5_is_read_as_it_was_written() -> None:
     assert decode_replies(replies) == Replies(7, list(enumerate(REPLIES)))
     assert decode_greeting(bytes.fromhex("9403c401700792a4686f737401")) == Proof(b"p", epoch=7, peer=("host", 1))
     assert decode_greeting(bytes.fromhex("9305a26e6fc40174")) == Rejected("no", topology=b"t")
+
+
+def test_a_forwarded_change_is_read_with_and_without_its_passes() -> None:
+    for passes, sample in enumerate(["9504c4016b9403c200c00209", "9604c4016b9403c200c0020901"]):
+        assert msgspec.msgpack.decode(bytes.fromhex(sample), type=Forward) == Forward(b"k", SETTLE, 2, 9, passes)
