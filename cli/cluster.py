@@ -11,9 +11,11 @@ from typing import TYPE_CHECKING, Any
 import click
 import msgspec
 
+from kvstore.cli.choices import Choices
 from kvstore.cli.errors import ExitCode
 from kvstore.cli.members.showing import is_under_way, standing
-from kvstore.cli.options import KEY, Choices, Command, choices_options, option, with_nodes
+from kvstore.cli.opening import with_nodes
+from kvstore.cli.options import KEY, Command, choices_options, option
 from kvstore.cli.output import note, show_fields, show_rows
 from kvstore.cli.progress import Progress
 from kvstore.cluster.moving import outcomes
@@ -264,7 +266,7 @@ def repair_command(choices: Choices, *, partition: int | None) -> int:
 
 async def _repair(nodes: Nodes, only: int | None, progress: Progress) -> list[Report]:
     """What came of each partition."""
-    from kvstore.client.over_http.nodes import Request  # noqa: PLC0415 - see cli/options.py
+    from kvstore.client.over_http.nodes import Request  # noqa: PLC0415 - see cli/opening.py
 
     partitions = range(int((await nodes.look(CLUSTER))["partitions"])) if only is None else [only]
     reports: list[Report] = []

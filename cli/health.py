@@ -11,9 +11,11 @@ from urllib.parse import urlsplit
 import click
 
 from kvstore.addresses import Address, without_user
+from kvstore.cli.choices import Choices
 from kvstore.cli.ending import run
 from kvstore.cli.errors import GIVE_A_TOKEN, ExitCode
-from kvstore.cli.options import Choices, for_reading, nodes_options
+from kvstore.cli.opening import for_reading
+from kvstore.cli.options import nodes_options
 from kvstore.cli.output import note
 from kvstore.errors import NotAllowed
 from kvstore.readiness import PROBE_TIMEOUT_S, OwnNode, page_of, reason_in

@@ -16,8 +16,9 @@ with ending.heeding_signals():  # Ctrl-C may come while the rest is imported
     import click
     from click.core import ParameterSource
 
+    from kvstore.cli.choices import DEFAULT_ENDPOINTS, Choices
     from kvstore.cli.errors import CommandFailed, ExitCode, advice_on, exit_code_of, in_words
-    from kvstore.cli.options import DEFAULT_ENDPOINTS, OUTPUTS, Choices, credentials_options, file_flag, option
+    from kvstore.cli.options import OUTPUTS, credentials_options, file_flag, option
     from kvstore.cli.output import NotShown, note, prepare_streams
     from kvstore.errors import KvstoreError
 

@@ -1,4 +1,4 @@
-"""Options that several commands share, the kinds of values they take, and the store that they choose.
+"""Options that several commands share, and the kinds of values they take.
 
 Every option is also an environment variable: `--if-match` is KVSTORE_IF_MATCH, `-r` is KVSTORE_R.
 """
@@ -7,31 +7,16 @@ from __future__ import annotations
 
 import os
 import re
-import tempfile
-from collections.abc import Awaitable, Callable, Iterator, Sequence
-from contextlib import contextmanager, nullcontext
-from dataclasses import dataclass, field, replace
-from functools import cached_property
-from typing import TYPE_CHECKING, Any, Literal, TypeVar
+from collections.abc import Callable, Sequence
+from typing import Any, TypeVar
 
 import click
 from click.core import ParameterSource
 
-from kvstore.addresses import kind_of, parse_endpoints, path_of
-from kvstore.cli.ending import run
+from kvstore.cli.choices import NEARNESS, SEEN_BY_OTHERS, Choices
 from kvstore.cli.errors import GIVE_A_TOKEN
-from kvstore.cli.output import note
 from kvstore.durations import seconds_of
-from kvstore.errors import NoNodeReachable, ReadTimedOut
 
-if TYPE_CHECKING:  # the client costs a fifth of a second, and `serve` and `--help` need none
-    from kvstore.client.credentials import Credentials
-    from kvstore.client.over_http.nodes import Nodes
-    from kvstore.client.store import Store
-    from kvstore.client.values import Consistency, Count
-
-DEFAULT_ENDPOINTS = ",".join(f"http://127.0.0.1:{port}" for port in (7001, 7002, 7003))
-"""Where `kvstore dev` listens."""
 OUTPUTS = ("table", "json")
 LEVELS = ("strong", "weak", "eventual")
 
@@ -75,126 +60,6 @@ def _unmarked(value: Any) -> Any:
     if isinstance(value, str):
         return value.removeprefix(_MARK)
     return type(value)(map(_unmarked, value)) if isinstance(value, list | tuple) else value
-
-
-@dataclass
-class Choices:
-    """What stands before or after any command: whom to ask, and how to show the answer."""
-
-    named: str | Sequence[str] = DEFAULT_ENDPOINTS
-    """The address, as it was typed: of nodes, an engine or a file."""
-    output: str | None = None
-    """"table", "json", or None for what suits stdout."""
-    endpoints_from: ParameterSource = ParameterSource.DEFAULT
-    """Who says so: nobody, the environment, or the command line."""
-    file: str | None = None
-    """The file that takes the place of nodes, for commands that work on either."""
-    file_from: ParameterSource = ParameterSource.DEFAULT
-    consistency: Consistency | None = None
-    r: Count | None = None
-    w: Count | None = None
-    timeout: float | None = None
-    """Seconds. Like those above None for what the cluster, or the client, does by itself."""
-    idempotency_key: str | None = None
-    receipt: bool = False
-    """Whether to show what stood behind an answer."""
-    files: dict[str, str] = field(default_factory=dict)
-    """Of the credentials, those that the command line names."""
-
-    @cached_property
-    def credentials(self) -> Credentials:
-        """Those, and what the environment says. Raises UsageError."""
-        from kvstore.client.credentials import Credentials  # noqa: PLC0415
-
-        if self.endpoints_from is ParameterSource.COMMANDLINE and "@" in self.named and self.kind != "file":
-            if re.search(r"\bkvs_[^,\s]*@", str(self.named)):
-                raise click.UsageError(f"--endpoints takes no token, {_SEEN_BY_OTHERS}: {GIVE_A_TOKEN}")
-            note("kvstore: others can see a password in --endpoints; give that address in KVSTORE_ENDPOINTS")
-        try:
-            credentials = Credentials.of(os.environ, **self.files)
-            if self.kind == "cluster":
-                credentials.check(self._endpoints(credentials.scheme))
-        except ValueError as fault:
-            raise click.UsageError(str(fault)) from None
-        return credentials
-
-    @property
-    def kind(self) -> Literal["cluster", "file", "engine"]:
-        """What the address names."""
-        return kind_of(self.named)
-
-    @property
-    def is_on_nodes(self) -> bool:
-        """Whether they are kvstore's own. Raises UsageError."""
-        return self.chosen_file() is None and self.kind == "cluster"
-
-    @property
-    def members(self) -> tuple[str, ...]:
-        """An address for each node, or each member of an engine; a file has one. Raises UsageError."""
-        from kvstore.client.stores import members_of  # noqa: PLC0415
-
-        with self.reading_address():
-            return members_of(self.named, self.credentials)
-
-    @property
-    def endpoints(self) -> tuple[str, ...]:
-        """The nodes' addresses. Raises UsageError for all else; who asks no node never looks."""
-        if self.kind != "cluster":
-            raise _only_for_nodes(self._where, self.members[0].partition(":")[0])
-        return self._endpoints(self.credentials.scheme)
-
-    def _endpoints(self, scheme: str) -> tuple[str, ...]:
-        with self.reading_address():
-            return parse_endpoints(self.named, scheme)
-
-    @property
-    def _where(self) -> str:
-        return "KVSTORE_ENDPOINTS" if self.endpoints_from is _ENVIRONMENT else "--endpoints"
-
-    @contextmanager
-    def reading_address(self) -> Iterator[None]:
-        """A ValueError becomes a UsageError that says where the address was given."""
-        try:
-            yield
-        except ValueError as fault:
-            may_hold_a_secret = re.search("[@?#]", str(self.named))
-            shown = f" {self.named!r}" if self.kind == "engine" and not may_hold_a_secret else ""
-            raise click.UsageError(f"{self._where}{shown}: {fault}") from None
-
-    def chosen_file(self) -> str | None:
-        """The file to work on, if it is one. Raises UsageError where a file and an address are said in one place."""
-        if self.file is None or _SAID[self.endpoints_from] > _SAID[self.file_from]:
-            with self.reading_address():
-                return path_of(self.named) if self.kind == "file" else None
-        if self.endpoints_from is not self.file_from:
-            return self.file
-        one, other = ("KVSTORE_FILE", "KVSTORE_ENDPOINTS") if self.file_from is _ENVIRONMENT else _BOTH_FLAGS
-        raise click.UsageError(f"{one} is a file on this machine and {other} are nodes: give one of them")
-
-
-_ENVIRONMENT = ParameterSource.ENVIRONMENT
-_SAID = {ParameterSource.DEFAULT: 0, _ENVIRONMENT: 1, ParameterSource.COMMANDLINE: 2}
-"""What is said nearer to the command wins."""
-_SEEN_BY_OTHERS = "which would stand in the list of processes and the history of the shell"
-_BOTH_FLAGS = ("--file", "--endpoints")
-_INSTEAD = {
-    "status": "`kvstore health` says whether it answers",
-    "top": "`kvstore health` says whether it answers",
-    "replicas": "`kvstore get KEY -o json` shows a key's version",
-    "trace": "`time kvstore get KEY` shows how long a request takes",
-    "repair": "`kvstore verify` says whether it keeps its promises",
-    "backup": "`kvstore copy FROM backup:PATH` saves its keys",
-    "restore": "`kvstore copy backup:PATH TO` brings a backup's keys there",
-}
-
-
-def _only_for_nodes(where: str, scheme: str) -> click.UsageError:
-    """Names the command that runs, and what serves in its place."""
-    command = str(click.get_current_context().find_root().invoked_subcommand)
-    named = "a file" if scheme == "file" else f"{scheme}://"
-    advice = "Give the address of a node" if scheme == "file" else "Use that engine's own tools"
-    told = f"`kvstore {command}` works on kvstore's own nodes only, and {where} names {named}; nothing was done."
-    return click.UsageError(f"{told} {_INSTEAD.get(command, advice)}")
 
 
 def variable_of(flag: str) -> str:
@@ -266,7 +131,7 @@ class NewPath(click.Path):
 def _choose_file(context: click.Context, parameter: click.Parameter, value: str | None) -> None:
     source = context.get_parameter_source(parameter.name or "")
     choices = context.ensure_object(Choices)
-    if value is not None and source is not None and _SAID[source] >= _SAID[choices.file_from]:
+    if value is not None and source is not None and NEARNESS[source] >= NEARNESS[choices.file_from]:
         choices.file, choices.file_from = value, source
 
 
@@ -331,7 +196,7 @@ def together(options: Sequence[Callable[[Decorated], Decorated]]) -> Callable[[D
 
 def _refuse_token(_: click.Context, __: click.Parameter, value: str | None) -> None:
     if value is not None:
-        raise click.UsageError(f"no option takes a token, {_SEEN_BY_OTHERS}: {GIVE_A_TOKEN}")
+        raise click.UsageError(f"no option takes a token, {SEEN_BY_OTHERS}: {GIVE_A_TOKEN}")
 
 
 def _credential(flag: str, text: str) -> Callable[[Decorated], Decorated]:
@@ -387,93 +252,3 @@ writing_options = together(
 tracing_options = together([_level_option, _r_option, _w_option, timeout_option, choices_options])
 editing_options = together([_idempotency_option, _w_option, timeout_option, store_options])
 """Of what is always strong."""
-
-
-Result = TypeVar("Result")
-
-
-def with_nodes(choices: Choices, work: Callable[[Nodes], Awaitable[Result]]) -> Result:
-    """What `work` returns, run to its end on an event loop of its own. Raises what it raises.
-
-    Each node is asked once: a person is told at once what is wrong, and may try again.
-    """
-    from kvstore.client.over_http.nodes import Nodes  # noqa: PLC0415
-
-    async def session() -> Result:
-        async with Nodes(choices.endpoints, choices.credentials, is_patient=False) as nodes:
-            with silence_as_unreachable():
-                return await work(nodes)
-
-    return run(session())
-
-
-@contextmanager
-def silence_as_unreachable() -> Iterator[None]:
-    """A read that no node said a word to is told as such."""
-    try:
-        yield
-    except ReadTimedOut as error:
-        if "tried" in error.fields:
-            raise NoNodeReachable(error.detail) from error
-        raise
-
-
-def with_store(
-    choices: Choices, work: Callable[[Store], Awaitable[Result]], *, is_patient: bool = True, only_reads: bool = False
-) -> Result:
-    """The same with a store: nodes, an engine or a file."""
-
-    async def session(store: Store) -> Result:
-        await store.open()
-        try:
-            return await work(store)
-        finally:
-            await store.close()
-
-    with for_reading(choices) if only_reads else nullcontext(choices) as chosen:
-        return run(session(store_of(chosen, is_patient=is_patient)))
-
-
-@contextmanager
-def for_reading(choices: Choices) -> Iterator[Choices]:
-    """Choices that make no file: in place of one that would be new, an empty one is read, and removed."""
-    file = choices.chosen_file()
-    if file is None or not _would_be_made(file):
-        yield choices
-        return
-    with tempfile.TemporaryDirectory(prefix="kvstore-") as folder:
-        yield replace(choices, named=f"file:{folder}/empty.db", file=None)
-
-
-def _would_be_made(file: str) -> bool:
-    """False, too, where it can't be: the store says why."""
-    from kvstore.storage.shared_file.places import network_of  # noqa: PLC0415
-
-    path = os.path.realpath(file)
-    try:
-        os.stat(path)
-    except FileNotFoundError:
-        return file != ":memory:" and os.access(os.path.dirname(path), os.W_OK) and network_of(path) is None
-    except OSError:
-        pass
-    return False
-
-
-def store_of(choices: Choices, *, routing: bool = False, **how: Any) -> Store:
-    """The store of these choices, not yet open. how: see store_at(); routing pays for many requests only.
-
-    Raises UsageError.
-    """
-    from kvstore.client.stores import store_at  # noqa: PLC0415
-
-    file = choices.chosen_file()
-    if file is None:
-        with choices.reading_address():
-            return store_at(choices.named, choices.credentials, routing=routing, **how)
-    from kvstore.client.store import TIMEOUT_S  # noqa: PLC0415
-    from kvstore.embedded.file_store import FileStore  # noqa: PLC0415
-
-    try:
-        return FileStore(file, timeout_s=how.get("timeout_s", TIMEOUT_S))
-    except ValueError as error:
-        raise click.UsageError(f"--file: {error}") from error

@@ -14,19 +14,19 @@ from urllib.parse import quote
 import click
 
 from kvstore.access.rights import Grant
+from kvstore.cli.choices import Choices
 from kvstore.cli.ending import change
 from kvstore.cli.errors import CommandFailed, ExitCode, in_words
+from kvstore.cli.opening import with_nodes
 from kvstore.cli.options import (
     DURATION,
     KEY,
-    Choices,
     NewPath,
     Read,
     choices_options,
     nodes_options,
     option,
     output_option_saying,
-    with_nodes,
 )
 from kvstore.cli.output import note, show_fields, show_rows, visible, wants_json
 from kvstore.durations import duration_text
@@ -152,7 +152,7 @@ def whoami_command(choices: Choices) -> None:
 
 
 def _changed(choices: Choices, what: str, method: str, path: str, body: bytes = b"") -> dict[str, Any]:
-    from kvstore.client.over_http.answers import read  # noqa: PLC0415 - see cli/options.py
+    from kvstore.client.over_http.answers import read  # noqa: PLC0415 - see cli/opening.py
     from kvstore.client.over_http.nodes import Request  # noqa: PLC0415
 
     async def work(nodes: Nodes) -> dict[str, Any]:

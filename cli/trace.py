@@ -11,11 +11,13 @@ from http import HTTPStatus
 import click
 import msgspec
 
+from kvstore.cli.choices import Choices
 from kvstore.cli.data.asking import terms_of
 from kvstore.cli.data.value_files import value_of
 from kvstore.cli.ending import change
 from kvstore.cli.errors import CommandFailed, ExitCode
-from kvstore.cli.options import KEY, Choices, Command, tracing_options, with_nodes
+from kvstore.cli.opening import with_nodes
+from kvstore.cli.options import KEY, Command, tracing_options
 from kvstore.cli.output import show_fields, visible, wants_json
 from kvstore.client.arguments import checked
 from kvstore.client.store import TIMEOUT_S
@@ -42,7 +44,7 @@ def trace_command(choices: Choices, /, *, key: str, write: str | None) -> None:
 
     The first endpoint that answers is asked. A request that fails is drawn too; a key without a value is no failure.
     """
-    from kvstore.client.over_http.nodes import Nodes, Request  # noqa: PLC0415 - see cli/options.py
+    from kvstore.client.over_http.nodes import Nodes, Request  # noqa: PLC0415 - see cli/opening.py
     from kvstore.client.over_http.older_nodes import ask_past_older  # noqa: PLC0415
     from kvstore.client.over_http.requests import request_of  # noqa: PLC0415
 

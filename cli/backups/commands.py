@@ -7,7 +7,8 @@ from pathlib import Path
 
 import click
 
-from kvstore.cli.options import DURATION, Choices, NewPath, choices_options, option
+from kvstore.cli.choices import Choices
+from kvstore.cli.options import DURATION, NewPath, choices_options, option
 
 KEEP = 7
 EXISTING = click.Path(exists=True, path_type=Path)

@@ -9,7 +9,7 @@ from kvstore.backup.chain import chain_of, entries_of
 from kvstore.backup.over_http import restore
 from kvstore.cli import ending
 from kvstore.cli.backups.files import checking, described, failures_told
-from kvstore.cli.options import Choices
+from kvstore.cli.choices import Choices
 from kvstore.cli.output import note, show_fields
 from kvstore.cli.progress import Progress
 from kvstore.client.over_http.nodes import Nodes

@@ -14,8 +14,8 @@ from kvstore.backup.file import Backup, BackupError, Head, Writer, all_but
 from kvstore.backup.over_http import Reading
 from kvstore.cli import ending
 from kvstore.cli.backups.files import checking, described, failures_told
+from kvstore.cli.choices import Choices
 from kvstore.cli.errors import CommandFailed
-from kvstore.cli.options import Choices
 from kvstore.cli.output import note, show_fields
 from kvstore.cli.progress import Progress
 from kvstore.client.over_http.nodes import Nodes

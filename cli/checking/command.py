@@ -9,9 +9,10 @@ from pathlib import Path
 
 import click
 
+from kvstore.cli.choices import Choices
 from kvstore.cli.ending import run
 from kvstore.cli.errors import CommandFailed, ExitCode
-from kvstore.cli.options import Choices, choices_options
+from kvstore.cli.options import choices_options
 from kvstore.cli.output import show_fields, wants_json
 from kvstore.cli.progress import Progress
 from kvstore.storage.engine import FolderLocked, FolderUnusable

@@ -10,9 +10,9 @@ from click.core import ParameterSource
 
 from kvstore.addresses import Address, parse_address
 from kvstore.cli.checking.diagnosis import Diagnosis
+from kvstore.cli.choices import Choices
 from kvstore.cli.cluster import Sighting, ask_everybody, is_member
 from kvstore.cli.errors import GIVE_A_TOKEN
-from kvstore.cli.options import Choices
 from kvstore.client.over_http.nodes import Nodes
 from kvstore.cluster.link.handshake import PROTOCOL_VERSION, Identity
 from kvstore.cluster.link.knocking import who_listens

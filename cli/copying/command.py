@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import click
 
-from kvstore.cli.options import DURATION, KEY, Choices, credentials_options, option, output_option_saying, together
+from kvstore.cli.choices import Choices
+from kvstore.cli.options import DURATION, KEY, credentials_options, option, output_option_saying, together
 
 _own_credentials = together(
     [

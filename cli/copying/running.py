@@ -17,7 +17,7 @@ from kvstore.cli.backups.files import checking, described
 from kvstore.cli.backups.saving import save_snapshot
 from kvstore.cli.copying.places import THE_SAME, Place
 from kvstore.cli.errors import CommandFailed, exit_code_of, in_words
-from kvstore.cli.options import silence_as_unreachable
+from kvstore.cli.opening import silence_as_unreachable
 from kvstore.cli.progress import Progress
 from kvstore.client.over_http.nodes import Nodes
 from kvstore.copying.backups import Saved, merge, save

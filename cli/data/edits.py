@@ -6,6 +6,7 @@ from typing import Any
 
 import click
 
+from kvstore.cli.choices import Choices
 from kvstore.cli.data.asking import (
     ask,
     described,
@@ -20,7 +21,7 @@ from kvstore.cli.data.asking import (
     version_of,
 )
 from kvstore.cli.data.value_files import value_of
-from kvstore.cli.options import DURATION, KEY, Choices, Command, editing_options, option, together
+from kvstore.cli.options import DURATION, KEY, Command, editing_options, option, together
 from kvstore.cli.output import show_fields, visible, write_bytes
 from kvstore.client.arguments import checked
 from kvstore.client.values import Append, Edit, GetSet, Incr, Touch

@@ -11,6 +11,7 @@ import click
 from click.core import ParameterSource
 from msgspec.structs import replace
 
+from kvstore.cli.choices import Choices
 from kvstore.cli.data.asking import (
     ask,
     described,
@@ -29,16 +30,15 @@ from kvstore.cli.data.asking import (
 from kvstore.cli.data.prefixes import delete_prefix
 from kvstore.cli.data.value_files import refuse_store, value_of, write_file
 from kvstore.cli.errors import CommandFailed, ExitCode
+from kvstore.cli.opening import with_nodes
 from kvstore.cli.options import (
     KEY,
-    Choices,
     Command,
     Decorated,
     asking_options,
     file_option,
     option,
     reading_options,
-    with_nodes,
     writing_options,
 )
 from kvstore.cli.output import show_fields, visible, write_bytes
@@ -131,7 +131,7 @@ def get_command(
 
 def _from_nodes(choices: Choices, get: Get, terms: Terms) -> tuple[Value | None, dict[str, str]]:
     """The value, None where it is no newer, and what only nodes tell of it. Raises CommandFailed for no value."""
-    from kvstore.client.over_http import answers, requests  # noqa: PLC0415 - see cli/options.py
+    from kvstore.client.over_http import answers, requests  # noqa: PLC0415 - see cli/opening.py
 
     request = requests.request_of(checked(get), terms)
     timeout_s = TIMEOUT_S if terms.timeout_s is None else terms.timeout_s

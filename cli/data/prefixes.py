@@ -8,8 +8,9 @@ from contextlib import contextmanager
 
 import click
 
+from kvstore.cli.choices import Choices
 from kvstore.cli.data.asking import ask, described, heed_only_the_flag, show_number, show_receipt
-from kvstore.cli.options import KEY, Choices, Command, asking_options, file_flag, file_option, option, reading_options
+from kvstore.cli.options import KEY, Command, asking_options, file_flag, file_option, option, reading_options
 from kvstore.cli.output import RowStream, show_fields, visible
 from kvstore.cli.progress import Progress
 from kvstore.client import prefixes

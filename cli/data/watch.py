@@ -10,9 +10,11 @@ from collections.abc import Sequence
 
 import click
 
+from kvstore.cli.choices import Choices
 from kvstore.cli.ending import run
 from kvstore.cli.errors import CommandFailed, ExitCode
-from kvstore.cli.options import Choices, Command, option, store_of, store_options
+from kvstore.cli.opening import store_of
+from kvstore.cli.options import Command, option, store_options
 from kvstore.cli.output import note, visible, wants_json
 from kvstore.client.asynchronous import AsyncClient
 from kvstore.client.events import Event

@@ -6,11 +6,12 @@ import sys
 
 import click
 
+from kvstore.cli.choices import Choices
 from kvstore.cli.demo.acts import cluster_comes_up, convergence, fencing, heal, levels, majority_lost, node_killed, vote
 from kvstore.cli.demo.story import NotSeen, Stage, Story
 from kvstore.cli.ending import run
 from kvstore.cli.local.dev import base_port_option
-from kvstore.cli.options import Choices, option, output_option_saying
+from kvstore.cli.options import option, output_option_saying
 from kvstore.cli.output import note
 from kvstore.errors import KvstoreError
 from kvstore.local_cluster import ClusterFailed

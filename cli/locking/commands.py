@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 import click
 from msgspec.structs import asdict
 
+from kvstore.cli.choices import Choices
 from kvstore.cli.ending import change
 from kvstore.cli.errors import CommandFailed, ExitCode
 from kvstore.cli.locking.run import (
@@ -22,17 +23,8 @@ from kvstore.cli.locking.run import (
     token_argument,
     token_of,
 )
-from kvstore.cli.options import (
-    KEY,
-    Choices,
-    Command,
-    choices_options,
-    option,
-    store_options,
-    timeout_option,
-    together,
-    with_store,
-)
+from kvstore.cli.opening import with_store
+from kvstore.cli.options import KEY, Command, choices_options, option, store_options, timeout_option, together
 from kvstore.cli.output import show_fields, show_rows, visible
 from kvstore.errors import LockHeld
 

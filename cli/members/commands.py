@@ -8,8 +8,10 @@ from typing import TYPE_CHECKING
 import click
 
 from kvstore.addresses import parse_address, parse_name
+from kvstore.cli.choices import Choices
 from kvstore.cli.errors import ExitCode
-from kvstore.cli.options import Choices, Command, Read, choices_options, option, with_nodes
+from kvstore.cli.opening import with_nodes
+from kvstore.cli.options import Command, Read, choices_options, option
 
 if TYPE_CHECKING:
     from kvstore.cli.members.operator import Operator
@@ -44,7 +46,7 @@ class _InOrder(click.Group):
 
 
 def _do(work: Callable[[Operator], Awaitable[ExitCode]]) -> ExitCode:
-    from kvstore.cli.members.operator import Operator  # noqa: PLC0415 - see cli/options.py
+    from kvstore.cli.members.operator import Operator  # noqa: PLC0415 - see cli/opening.py
 
     choices: Choices = click.get_current_context().obj
     return with_nodes(choices, lambda nodes: work(Operator(nodes, choices.output)))

@@ -9,7 +9,9 @@ import sys
 import click
 import msgspec
 
-from kvstore.cli.options import DURATION, Choices, nodes_options, option, output_option_saying, with_nodes
+from kvstore.cli.choices import Choices
+from kvstore.cli.opening import with_nodes
+from kvstore.cli.options import DURATION, nodes_options, option, output_option_saying
 from kvstore.cli.output import show_fields
 from kvstore.cli.top.source import Source
 

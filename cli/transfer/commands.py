@@ -21,9 +21,11 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from kvstore.cli.choices import Choices
 from kvstore.cli.ending import run
 from kvstore.cli.errors import CommandFailed, ExitCode, exit_code_of, in_words
-from kvstore.cli.options import DURATION, KEY, LEVELS, Choices, choices_options, for_reading, option, store_of, together
+from kvstore.cli.opening import for_reading, store_of
+from kvstore.cli.options import DURATION, KEY, LEVELS, choices_options, option, together
 from kvstore.cli.output import note, show_fields, visible, wants_json
 from kvstore.cli.progress import Progress
 from kvstore.cli.transfer.source_folder import SourceFile, Stored, Trouble, files_below, read_file
@@ -123,7 +125,7 @@ def _transferred(
     routing: bool,
 ) -> Report:
     """The report of the work, with progress shown."""
-    from kvstore.client.asynchronous import AsyncClient  # noqa: PLC0415 - see cli/options.py
+    from kvstore.client.asynchronous import AsyncClient  # noqa: PLC0415 - see cli/opening.py
 
     progress, began_s = Progress(verb), time.monotonic()
     # Whatever became of a put, the next try puts the same.
