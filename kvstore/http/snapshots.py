@@ -102,7 +102,9 @@ async def restore(visit: Visit) -> Answer:
             raise Problem("outcome-unknown", f"{detail} To repeat it is safe.", outcome="unknown") from None
         raise Problem("quorum-unavailable", f"{detail} No key was written.") from None
     except Refusal as why:
-        raise Problem("restore-refused", f"{why}. Nothing was changed.") from None
+        is_first = not part.entries and not part.is_last
+        means = "Nothing was changed" if is_first else "This part was not written; those sent before may be"
+        raise Problem("restore-refused", f"{why}. {means}.") from None
     return json_answer({})
 
 

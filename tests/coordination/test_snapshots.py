@@ -1,4 +1,4 @@
-"""The pause of a snapshot holds acknowledgements back, and never for long."""
+"""What a snapshot holds back, acknowledgements and purges, and for how long."""
 
 from __future__ import annotations
 
@@ -7,10 +7,11 @@ import asyncio
 import pytest
 
 from kvstore.cluster.protocol.snapshot_messages import Resume
+from kvstore.cluster.repair.floors.raising import PASS_S, PURGE_AFTER_S
 from kvstore.cluster.requests import Written
 from kvstore.cluster.snapshots.asking import TooFew
 from kvstore.cluster.snapshots.cuts import PAUSE_S_MAX, UNREAD_S_MAX
-from tests.coordination.three_nodes import TURN_S, Fate, form_cluster
+from tests.coordination.three_nodes import TURN_S, Fate, form_cluster, until
 
 
 async def test_members_that_are_not_told_to_resume_do_so_by_themselves() -> None:
@@ -31,3 +32,18 @@ async def test_a_snapshot_that_nobody_reads_is_dropped() -> None:
     assert all(node.replica.states.keepers for node in cluster.nodes)
     await asyncio.sleep(UNREAD_S_MAX + 2 * PAUSE_S_MAX)
     assert not any(node.replica.states.keepers for node in cluster.nodes)
+
+
+@pytest.mark.usefixtures("calm_nodes")
+async def test_a_key_that_is_deleted_meanwhile_stays_in_a_snapshot_however_long_that_is_read() -> None:
+    cluster = await form_cluster()
+    snapshots, long_s = cluster.nodes[0].snapshots, PURGE_AFTER_S + 4 * PASS_S
+    await cluster.put(0, b"key", b"value", needed=3)
+    name = (await snapshots.take()).name
+    await cluster.put(1, b"key", None, needed=3)
+    for _ in range(30):
+        await asyncio.sleep(long_s / 30)
+        page, _ = await snapshots.page(name, b"")
+        assert page.records[b"key"].value == b"value"
+    snapshots.drop(name, is_saved=True)
+    await until(lambda: all(node.floor_member.purged for node in cluster.nodes), long_s)
