@@ -23,6 +23,8 @@ GIVEN_UP_S = 0.25
 """No primary is given up on sooner."""
 MOST = 0.8
 """Of a gap between two waits, what a third must cover to explain it."""
+ALIKE = 0.25
+"""Of the time on the slowest link, what another must take to be slow too."""
 
 
 class Share(msgspec.Struct, frozen=True):
@@ -40,7 +42,8 @@ def critical_path(waits: Sequence[Wait], key: bytes | None, from_s: float, to_s:
     own = sorted((wait for wait in waits if wait.is_for(key)), key=lambda wait: wait.ended_s)
     if key is None:  # other requests' waits end all the time, and would hide a primary that was given up on
         unanswered = [wait for wait in own if wait.what == FORWARD and wait.ended_s > to_s]
-        own = [wait for wait in unanswered if wait.within_s(from_s, to_s) > GIVEN_UP_S] or own
+        least_s = max(GIVEN_UP_S, MOST * (to_s - from_s))
+        own = [wait for wait in unanswered if wait.within_s(from_s, to_s) > least_s] or own
     others = [wait for wait in waits if wait.slot == HERE and not wait.is_for(key)]
     path, ended, at_s = set(), list(own), to_s
     while at_s > from_s:
@@ -83,6 +86,16 @@ def shares_of(whole: Span) -> list[Share]:
         around, span = _innermost(whole, whole, start_ms)
         spent[span.cause, span.node, around.node if span.cause is Cause.NETWORK else None] += end_ms - start_ms
     return sorted((Share(*whose, round(ms, 3)) for whose, ms in spent.items()), key=lambda share: -share.ms)
+
+
+def node_to_blame(shares: Sequence[Share], coordinator: str) -> str:
+    """That of the largest share; but a far primary is at one end of several slow links, whoever is at the other."""
+    largest = shares[0]
+    links = [{one.node, one.asked_by} for one in shares if one.asked_by and one.ms >= ALIKE * largest.ms]
+    if largest.asked_by and len(links) > 1:
+        ends = [end for end in (largest.node, largest.asked_by) if all(end in link for link in links)]
+        return min(ends, key=lambda end: end == coordinator, default=largest.node)
+    return largest.node
 
 
 def _innermost(around: Span, span: Span, at_ms: float) -> tuple[Span, Span]:

@@ -18,7 +18,7 @@ import structlog
 
 from kvstore.cluster.levels import Level
 from kvstore.cluster.protocol.trace_messages import Cause, Span
-from kvstore.cluster.tracing.blame import moved, shares_of
+from kvstore.cluster.tracing.blame import moved, node_to_blame, shares_of
 from kvstore.cluster.tracing.recorder import FORWARD
 from kvstore.cluster.tracing.tracer import Tracer
 from kvstore.config import ConfigError, NodeConfig
@@ -185,7 +185,7 @@ def _log(visit: Visit, story: Story, left_out: int) -> None:
         status=story.status,
         took_ms=round(story.took_ms, 1),
         cause=shares[0].cause.value,
-        at=shares[0].node,
+        at=node_to_blame(shares, story.span.node),
         spent="; ".join(f"{share.ms:.1f} ms {in_words(share)}" for share in shares),
         request_id=story.request_id,
         left_out=left_out,

@@ -11,6 +11,7 @@ from statistics import median_low
 
 from kvstore.cluster.protocol.stats_messages import Figures, Times
 from kvstore.stats.report import Cause, MemberStats, Slow
+from kvstore.stats.windows import NOW_S
 
 FACTOR = 3
 """So many times worse than the others is slow; what all suffer alike is the pace of their machines."""
@@ -18,6 +19,8 @@ NOTICED_MS, ALWAYS_MS = 20, 400
 """Less is never slow; more is slow whatever the others do."""
 STALLED_NOTICED, STALLED_ALWAYS = 0.1, 0.7
 """The same of the share of the time that a process is kept waiting. It sleeps through about half of short stops."""
+STALLED_PAUSED = 0.3
+"""So much counts even as one stop, which no percentile shows; the heartbeats that it held up look like a slow link."""
 BUSY_MS = 100
 """A loop that is so far behind by its own work."""
 ADVICE: Mapping[Cause, str] = {
@@ -48,10 +51,10 @@ def _processes(told: Mapping[str, Figures]) -> Iterator[Slow]:
         if (lag := figures.loop_lag) is None:
             continue
         others = [other.stalled for other_name, other in told.items() if other_name != name]
-        if lag.p99_ms >= NOTICED_MS and _stands_out(figures.stalled, others, STALLED_NOTICED, STALLED_ALWAYS):
-            yield _slow(
-                name, "process", f"is starved or throttled: it is kept waiting {figures.stalled:.0%} of the time"
-            )
+        is_felt = lag.p99_ms >= NOTICED_MS or figures.stalled >= STALLED_PAUSED
+        if is_felt and _stands_out(figures.stalled, others, STALLED_NOTICED, STALLED_ALWAYS):
+            what = f"was paused, starved or throttled: it stood still for {figures.stalled:.0%} of the last {NOW_S} s"
+            yield _slow(name, "process", what)
         elif lag.now_ms >= BUSY_MS:
             yield _slow(name, "busy", f"has too much to do: all that comes waits {lag.now_ms:.0f} ms for its turn")
 

@@ -31,6 +31,7 @@ CASES = {
     "one slow link": ([A, member("b", c=80), C], ["b link"]),
     "throttled": ([member("a", c=90), member("b", c=90), member("c", commit=99, lag=30, stalled=0.5)], ["c process"]),
     "paused": ([A, B, MemberStats("c", "", "silent")], ["c silent"]),
+    "just after a pause": ([member("a", c=2500), member("b", c=2500), member("c", stalled=1)], ["c process"]),
     "dead or older": ([A, MemberStats("b", "", "down"), MemberStats("c", "", "older")], []),
 }
 
