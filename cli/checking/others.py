@@ -67,10 +67,8 @@ async def ask_others(diagnosis: Diagnosis, choices: Choices) -> Others:
                 await _ask_for_keys(nodes, diagnosis, others)
     if others.members and topology is None:
         others.notes.append("Nothing proves that these members are of this folder's cluster.")
-    if not others.members:
-        others.notes.append(
-            "No other member was reached. If some run, name one with --endpoints to see what they have."
-        )
+    if not others.members and not others.notes:
+        others.notes.append("No other member was reached. If some run, name one with --endpoints, and --ca for TLS.")
     return others
 
 

@@ -53,10 +53,14 @@ def print_report(report: Row) -> None:
     if findings := report["findings"]:
         parts = ", ".join(f"{part} {count:,}" for part, count in Counter(one["part"] for one in findings).items())
         print(f"\nWhat is damaged ({parts}{'' if report['complete'] else '; no more was looked for'})")
-        _table(findings)
+        _table(sorted(findings, key=_is_internal))
+        if any(map(_is_internal, findings)):
+            _paragraph(r"Keys that begin with \x00 are kvstore's own: locks, tokens, notes of recent writes.")
+            print()
         print("What the others have")
         _table(report["others"])
-        _table([{"key": one["key"], "versions": _held(one["replicas"])} for one in report["keys"] if one["replicas"]])
+        keys = [one for one in report["keys"] if one["replicas"] and not _is_internal(one)]
+        _table([{"key": one["key"], "versions": _held(one["replicas"])} for one in keys])
     for text in (*report["notes"], report["outlook"]):
         _paragraph(text)
     if report["steps"]:
@@ -65,6 +69,10 @@ def print_report(report: Row) -> None:
         _paragraph(f"{number}. {step['do']}", indent="   ")
         if step["command"]:
             print(f"     {step['command']}")
+
+
+def _is_internal(row: Row) -> bool:
+    return (row["key"] or "").startswith("\0")
 
 
 def _text(key: bytes | None) -> str | None:
@@ -76,12 +84,12 @@ def _held(replicas: Row) -> str:
 
 
 def _table(rows: list[Row]) -> None:
-    if rows:
-        print_table(rows[:LINES_MAX], [column for column in rows[0] if any(row[column] for row in rows)])
+    if not rows:
+        return
+    print_table(rows[:LINES_MAX], [column for column in rows[0] if any(row[column] for row in rows)])
     if len(rows) > LINES_MAX:
         print(f"and {len(rows) - LINES_MAX:,} more, which -o json lists")
-    if rows:
-        print()
+    print()
 
 
 def _paragraph(text: str, indent: str = "") -> None:

@@ -29,7 +29,8 @@ def top_command(choices: Choices, once: bool, interval: float) -> None:
     """Show requests and times live, and which node is slow.
 
     `commit` is the time of a write to the disk, `link` a round trip to the nearest peer, `lag` how long the process
-    keeps things waiting (99 of 100). Errors are answers with a status of 500 or more. q quits.
+    keeps things waiting (99 of 100). Errors are answers with a status of 500 or more. p50 and p99 are estimated from
+    the buckets of a histogram. q quits.
     """
     from kvstore.cli.top.screen import show_live  # noqa: PLC0415 - help does not pay for drawing
     from kvstore.cli.top.showing import page  # noqa: PLC0415

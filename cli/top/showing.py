@@ -9,11 +9,12 @@ from rich.filesize import decimal
 from rich.text import Text
 
 from kvstore.cli.output import visible
-from kvstore.cli.table import Row, table_lines
+from kvstore.cli.table import Row, table_lines, width_of
 from kvstore.cluster.protocol.stats_messages import Times, Traffic
 from kvstore.stats.report import MemberStats, Report, State
 
 BAR_CELLS = 12
+COLUMNS_MIN = 4
 _TRAFFIC = ("req/s", "errors", "p50", "p99")
 _MEMBERS = ("node", "state", *_TRAFFIC, "commit", "link", "lag", "cpu", "free")
 _NO_FIGURES: Mapping[State, str] = {
@@ -80,7 +81,11 @@ def _requests(members: Sequence[MemberStats], width: int) -> list[Text]:
 
 
 def _table(rows: Sequence[Row], width: int) -> list[Text]:
-    titles, *lines = table_lines([list(map(visible, row)) for row in rows], width)
+    """Without the last columns where there is no room for them: a number that is folded can't be read."""
+    rows = [list(map(visible, row)) for row in rows]
+    while width_of(rows) > width and len(rows[0]) > COLUMNS_MIN:
+        rows = [row[:-1] for row in rows]
+    titles, *lines = table_lines(rows, width)
     return [Text(titles, "bold"), *map(Text, lines)]
 
 

@@ -1,6 +1,6 @@
 // The corner to try the levels in: real reads and writes, their receipts, and what each replica holds afterwards.
 
-import { get, prefixesOf, problemOf, send, timeout } from "./api.js";
+import { get, prefixesOf, problemOf, send, timeout, token } from "./api.js";
 import { badge, card, cards, code, field, form, h, heading, input, literal, note, p, table } from "./dom.js";
 import { millis } from "./format.js";
 import { sideBySide } from "./key.js";
@@ -48,6 +48,7 @@ export function levelsPage(_, caller) {
   showReplicas(ownKey);
   return [
     live("Members", whoIsUp),
+    token.get() && note("A node without a majority takes only the root token, at every level."),
     form(() => {}, field("Key", key), field("Value", value)),
     cards(Object.entries(LEVELS).map(levelCard)),
     [latest, heading("What happened"), results],

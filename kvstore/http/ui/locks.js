@@ -63,11 +63,17 @@ export function locksPage({ prefix = "" }) {
   return [form(search, field("Locks that begin with", text), h("button", {}, "Search")), live("Locks", draw)];
 }
 
+/** Nodes wait a little longer than the lease, for clocks that drift: more than all of it would puzzle. */
+function leaseLeft({ lease, expires_in }) {
+  const whole = secondsOf(lease);
+  return `${expires_in === null ? "?" : duration(Math.min(expires_in, whole))} of ${duration(whole)}`;
+}
+
 function lockCard(lock) {
   const holder = (one) => [
     literal(one.owner),
     duration(one.held_for),
-    `${one.expires_in === null ? "?" : duration(one.expires_in)} of ${duration(secondsOf(one.lease))}`,
+    leaseLeft(one),
     one.renewals ? count(one.renewals, "time") : "never",
     literal(String(one.fence)),
   ];

@@ -27,10 +27,15 @@ const where = document.getElementById("where");
 const signOut = document.getElementById("sign-out");
 let caller = null;
 
+/** The focus goes to the title; after a search it stays at its place in the form. */
 function show(title, ...content) {
+  const controls = () => [...main.querySelectorAll("form :is(input, button)")];
+  const before = main.querySelector("h1")?.textContent;
+  const place = before === title ? controls().indexOf(document.activeElement) : -1;
   document.title = `${title} · kvstore console`;
   signOut.hidden = !token.get();
   main.replaceChildren(h("h1", { tabIndex: -1 }, title), h("div", {}, content));
+  if (before) (controls()[place] ?? main.querySelector("h1")).focus();
 }
 
 function showPage() {
@@ -56,7 +61,7 @@ function askForToken() {
     p("This cluster asks for a token. It is kept in this tab, until you sign out or close it."),
     wasRefused && h("p", { className: "card bad", role: "alert" }, "That token is wrong, revoked or expired."),
     form(signIn, field("Token", secret), h("button", {}, "Sign in")),
-    note("This makes one: ", code("kvstore token create NAME --allow read --allow lock")),
+    note("This makes one: ", code("kvstore token create NAME --allow read --allow lock --allow write:sandbox/")),
   );
   secret.focus();
 }
@@ -71,7 +76,8 @@ async function start() {
   } catch (problem) {
     if (problem.status === 401) return;
     const again = h("button", { onclick: start }, "Try again");
-    show("Not available", card("bad", "This node can't show the cluster now", p(problem.message), again));
+    const hint = problem.status === 503 && token.get() && note("A node without a majority takes only the root token.");
+    show("Not available", card("bad", "This node can't show the cluster now", p(problem.message), hint, again));
   }
 }
 
@@ -80,9 +86,5 @@ signOut.onclick = () => {
   askForToken();
 };
 addEventListener("unauthenticated", askForToken);
-addEventListener("hashchange", () => {
-  if (!caller) return;
-  showPage();
-  main.querySelector("h1").focus();
-});
+addEventListener("hashchange", () => caller && showPage());
 start();
