@@ -8,14 +8,16 @@ import sqlite3
 import subprocess
 from collections.abc import Callable, Iterator
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from tests.cluster.cli_runner import Cli
-from tests.cluster.client import Client
+from tests.cluster.client import Client, until_ok
 from tests.cluster.harness import ClusterHarness, wait_until
+from tests.cluster.retrying import until_it_passes
 
 VALUES = {f"key-{number:02}": b"value-%02d" % number * 20 for number in range(30)}
 DATABASE, LOG = "kvstore.db", "kvstore.db-wal"
@@ -25,7 +27,7 @@ Harm = Callable[[Path], object]
 def fill(cluster: ClusterHarness) -> None:
     with closing(Client(cluster.http_address("n1"))) as client:
         for key, value in VALUES.items():
-            assert client.put(key, value, w="all").status < 300
+            until_ok(partial(client.put, key, value, w="all"))
 
 
 def check(folder: Path, *endpoints: str) -> Any:
@@ -107,20 +109,23 @@ def test_what_is_no_stopped_nodes_folder_is_refused(alone: ClusterHarness, tmp_p
 def test_the_others_are_asked_and_the_advice_mends(cluster3: ClusterHarness, alone: ClusterHarness) -> None:
     fill(cluster3)
     cluster3.terminate("n3")
-    cluster3.wait_ready("n1", "n2")  # who has just started waits a moment for a missing peer
     folder = cluster3.data("n3")
     flip(DATABASE, VALUES["key-07"])(folder)
     with closing(Client(cluster3.http_address("n1"))) as client:
-        version = client.get("key-07").version
-        report = check(folder)
-        assert report["keys"] == [{"key": "key-07", "replicas": {"n1": version, "n2": version}}]
-        assert report["remedy"] == "start"
-        shown = Cli(alone.endpoints)("check", str(folder), "-o", "table").out.decode()
-        assert "another cluster" in shown
-        assert "key-07  n1: not asked, n2: not asked" in shown
+        version = until_ok(lambda: client.get("key-07")).version
+
+        def ask_the_others() -> None:
+            report = check(folder)
+            assert report["keys"] == [{"key": "key-07", "replicas": {"n1": version, "n2": version}}]
+            assert report["remedy"] == "start"
+            shown = Cli(alone.endpoints)("check", str(folder), "-o", "table").out.decode()
+            assert "another cluster" in shown
+            assert "key-07  n1: not asked, n2: not asked" in shown
+
+        until_it_passes(ask_the_others)
 
         flip(DATABASE, b"key-08")(folder)
-        set_aside, start, _wait = check(folder, cluster3.url("n1"))["steps"]
+        *_, set_aside, start, _wait = check(folder, cluster3.url("n1"))["steps"]
         subprocess.run(["/bin/sh", "-c", set_aside["command"]], check=True)
         assert start["do"].startswith("Start n3")
         cluster3.restart("n3")

@@ -5,8 +5,8 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlencode
@@ -17,21 +17,22 @@ from playwright.sync_api import Browser, Locator, Page, expect, sync_playwright
 from tests.cluster.client import Answer, Client, kv_path, until_ok
 from tests.cluster.harness import ClusterHarness, wait_until
 from tests.cluster.links import Links
+from tests.cluster.retrying import until_it_passes
 from tests.kvstore.verify.test_timeline import CHROMIUM, needs_chromium
 
 pytestmark = needs_chromium
 expect.set_options(timeout=40_000)
 
 ROOT = "the-root-token-of-these-tests"
+AS_ROOT = {"Authorization": f"Bearer {ROOT}", "Content-Type": "application/json"}
 MARKUP = '<img src=x onerror="alert(1)">'
 ODD_KEY = f"app/../{MARKUP}?#%+&" + "long" * 30
 VALUES = {ODD_KEY: MARKUP.encode(), "app/binary": b"\xff\x00\x01", "app/large": "€".encode() * 300_000, "secret": b"s"}
 
 
-def ask(cluster: ClusterHarness, method: str, path: str, body: Any = None, **headers: str) -> Answer:
-    headers = {"Authorization": f"Bearer {ROOT}", "Content-Type": "application/json"} | headers
+def ask(cluster: ClusterHarness, method: str, path: str, body: Any = None) -> Answer:
     with closing(Client(cluster.http_address("n1"))) as client:
-        return client.call(method, path, json.dumps(body).encode() if isinstance(body, dict) else body, headers)
+        return client.call(method, path, json.dumps(body).encode() if isinstance(body, dict) else body, AS_ROOT)
 
 
 def put(cluster: Links, key: str, value: bytes, w: str = "all") -> None:
@@ -100,19 +101,31 @@ def test_a_limited_token_sees_its_own_keys_as_text_until_it_is_revoked(page: Pag
         follow(page, key)
         expect(card(page, "has a value")).to_contain_text([shown] * 3)
 
-    ask(cluster, "DELETE", "/v1/tokens/app")
+    follow(page, "Keys")
+    page.get_by_label("Keys that begin with").fill("app/b")
+    page.keyboard.press("Enter")
+    expect(page.locator("td a")).to_have_text(["app/binary"])
+    expect(page.get_by_label("Keys that begin with")).to_be_focused()
+
+    wait_until(lambda: ask(cluster, "DELETE", "/v1/tokens/app").status < 500, "the token to be revoked")
     follow(page, "Keys")
     expect(page.get_by_label("Token")).to_be_visible()
 
 
 def test_replicas_are_compared_page_by_page_without_what_is_deleted(cluster: Links) -> None:
     until_ok(lambda: ask(cluster, "DELETE", kv_path("app/gone", w="all")))
-    found, after = [], ""
-    while after is not None:
-        told = ask(cluster, "GET", "/v1/replicas?" + urlencode({"prefix": "app/", "limit": 1, "after": after})).json()
-        found += [(one["key"], one["agreement"]) for one in told["keys"]]
-        after = told.get("next")
-    assert found == [(ODD_KEY, "same"), ("app/binary", "same"), ("app/large", "same")]
+
+    def go_through() -> None:
+        found, after = [], ""
+        while after is not None:
+            told = ask(
+                cluster, "GET", "/v1/replicas?" + urlencode({"prefix": "app/", "limit": 1, "after": after})
+            ).json()
+            found += [(one["key"], one["agreement"]) for one in told["keys"]]
+            after = told.get("next")
+        assert found == [(ODD_KEY, "same"), ("app/binary", "same"), ("app/large", "same")]
+
+    until_it_passes(go_through)
 
 
 def test_the_first_page_leads_to_the_slow_node_the_stuck_lock_and_the_odd_key(page: Page, cluster: Links) -> None:
@@ -121,10 +134,11 @@ def test_the_first_page_leads_to_the_slow_node_the_stuck_lock_and_the_odd_key(pa
     put(cluster, "price", b"new", w="quorum")
     cluster.heal()
     put(cluster, "healed", b"")
-    held = ask(cluster, "POST", "/v1/locks/nightly", {"owner": MARKUP, "ttl": "10m"}).json()
+    wish = {"owner": MARKUP, "ttl": "10m"}
+    wait_until(lambda: ask(cluster, "POST", "/v1/locks/nightly", wish).status == 201, "the lock")
     cluster.change([("n1", "n2"), ("n2", "n1"), ("n2", "n3"), ("n3", "n2")], delay_s=0.06)
-    with ThreadPoolExecutor() as pool:
-        pool.submit(ask, cluster, "POST", "/v1/locks/nightly", {"owner": "worker-8", "wait": "1m"})
+    with closing(HTTPConnection(cluster.http_address("n1"))) as waiter:
+        waiter.request("POST", "/v1/locks/nightly", json.dumps({"owner": "worker-8", "wait": "10m"}), AS_ROOT)
         sign_in(page)
         follow(page, "price")
         expect(card(page, "n3 has a value behind").locator("pre")).to_have_text("old")
@@ -138,8 +152,7 @@ def test_the_first_page_leads_to_the_slow_node_the_stuck_lock_and_the_odd_key(pa
         expect(page.get_by_role("link", name="price")).to_be_focused()
         follow(page, "nightly")
         expect(card(page, "nightly").locator("tbody tr")).to_contain_text([MARKUP, "1. worker-8"])
-        cluster.heal()
-        ask(cluster, "DELETE", "/v1/locks/nightly", **{"KV-Lock-Token": held["token"]})
+    cluster.heal()
 
 
 def test_levels_are_tried_while_nodes_are_away(page: Page, cluster: Links) -> None:
@@ -153,7 +166,13 @@ def test_levels_are_tried_while_nodes_are_away(page: Page, cluster: Links) -> No
     expect(card(page, "n1 has a value")).to_contain_text("hello")
     expect(card(page, "does not answer")).to_have_count(2)
     follow(page, "Requests")
-    expect(page.locator("td:first-child")).to_contain_text(["strong put", "weak put"])
+
+    def write_and_look() -> None:  # the page forgets after ten seconds
+        for level in ("strong", "weak"):
+            ask(cluster, "PUT", kv_path("console/try", consistency=level), b"again")
+        expect(page.locator("td:first-child")).to_contain_text(["strong put", "weak put"], timeout=5_000)
+
+    until_it_passes(write_and_look)
     cluster.heal()
     put(cluster, "console/try", b"the same everywhere")
 

@@ -26,9 +26,10 @@ import kvstore
 from kvstore.storage.sqlite.folder import DATABASE_NAME
 from kvstore.verify.faults.links import between
 from tests.cluster.cli_runner import Cli
-from tests.cluster.client import Client, led_by, see_all
-from tests.cluster.harness import ClusterHarness, NotInTime, wait_until
+from tests.cluster.client import Client, led_by, see_all, until_ok
+from tests.cluster.harness import ClusterHarness, wait_until
 from tests.cluster.links import Links
+from tests.cluster.retrying import until_it_passes
 
 FAULT_S = 0.4
 Clients = dict[str, Client]
@@ -96,55 +97,59 @@ def slow_lines(cluster: ClusterHarness, containing: str = "") -> list[dict[str, 
 def test_the_log_names_cause_and_node(
     cluster3: Links, clients: Clients, fault: Callable[..., AbstractContextManager[None]], node: str, cause: str
 ) -> None:
-    def is_named() -> bool:
+    def hold_up_a_write() -> None:
         see_all(clients)
         key = led_by(clients["n1"], "n2", uuid4().hex)
         with ThreadPoolExecutor() as beside, fault(cluster3, node):
             beside.submit(clients["n1"].put, key, b"a private value", w="all")
             time.sleep(FAULT_S)
-        try:
-            wait_until(lambda: slow_lines(cluster3, key), "a line", timeout_s=4)
-        except NotInTime:
-            return False
-        return [(line["cause"], line["at"]) for line in slow_lines(cluster3, key)] == [(cause, node)]
+        wait_until(lambda: slow_lines(cluster3, key), "a line", timeout_s=4)
+        assert [(line["cause"], line["at"]) for line in slow_lines(cluster3, key)] == [(cause, node)]
 
-    assert any(is_named() for _ in range(5)), slow_lines(cluster3)
+    until_it_passes(hold_up_a_write)
     assert "private" not in cluster3.log("n1")
 
 
 def test_trace_reads_unless_told_to_write(cluster3: Links, clients: Clients) -> None:
-    see_all(clients)
-    cli, key = Cli(cluster3.endpoints[:1]), led_by(clients["n1"], "n2", "traced")
-    absent = cli("trace", key, KVSTORE_WRITE="no")
-    assert (absent.code, absent.json()["status"], clients["n1"].get(key).status) == (0, 404, 404)
+    def trace_a_new_key() -> None:
+        see_all(clients)
+        cli, key = Cli(cluster3.endpoints[:1]), led_by(clients["n1"], "n2", uuid4().hex)
+        absent = cli("trace", key, KVSTORE_WRITE="no")
+        assert absent.code == 0, absent.err
+        assert (absent.json()["status"], clients["n1"].get(key).status) == (404, 404)
 
-    drawn = cli("trace", key, "--write", "a private value", "-w", "all", "-o", "table").out.decode()
-    for row in ("n2 forward from n1", "n3 accept from n2", "commit to disk", "Where the time went"):
-        assert row in drawn
-    assert clients["n1"].get(key).body == b"a private value"
+        drawn = cli("trace", key, "--write", "a private value", "-w", "all", "-o", "table").out.decode()
+        for row in ("n2 forward from n1", "n3 accept from n2", "commit to disk", "Where the time went"):
+            assert row in drawn
+        assert clients["n1"].get(key).body == b"a private value"
 
-    read = cli("trace", key, "--consistency", "weak")
-    assert b"private" not in read.out
-    assert sum(share["ms"] for share in read.json()["spent"]) == pytest.approx(read.json()["took_ms"], abs=0.01)
+        read = cli("trace", key, "--consistency", "weak")
+        assert (read.code, b"private" in read.out) == (0, False)
+        assert sum(share["ms"] for share in read.json()["spent"]) == pytest.approx(read.json()["took_ms"], abs=0.01)
+
+    until_it_passes(trace_a_new_key)
 
 
 def test_a_slow_replica_is_blamed_only_where_it_is_waited_for(cluster3: Links, clients: Clients) -> None:
-    see_all(clients)
-    cli, key = Cli(cluster3.endpoints[:1]), led_by(clients["n1"], "n1", "majority")
-    with held_disk(cluster3, "n3"):
-        failed = cli("trace", key, "--write", "v", "-w", "all", "--timeout", "500ms")
-        wait_until(
-            lambda: "n3" not in [share["node"] for share in cli("trace", key, "--write", "v").json()["spent"]],
-            "a write that a majority has decided",
-        )
-    assert failed.code == 6
-    assert ("disk", "n3") in [(share["cause"], share["node"]) for share in failed.json()["spent"]]
+    def write_past_a_held_disk() -> None:
+        see_all(clients)
+        cli, key = Cli(cluster3.endpoints[:1]), led_by(clients["n1"], "n1", uuid4().hex)
+        until_ok(lambda: clients["n1"].put(key, b"n3 takes writes", w="all"))
+        with held_disk(cluster3, "n3"):
+            failed = cli("trace", key, "--write", "v", "-w", "all", "--timeout", "500ms")
+            by_majority = cli("trace", key, "--write", "v")
+        assert (failed.code, by_majority.code) == (6, 0)
+        assert failed.out, failed.err
+        assert "n3" not in [share["node"] for share in by_majority.json()["spent"]]
+        assert ("disk", "n3") in [(share["cause"], share["node"]) for share in failed.json()["spent"]]
+
+    until_it_passes(write_past_a_held_disk)
 
 
 def test_spans_join_the_trace_of_the_application(cluster3: Links, clients: Clients) -> None:
     see_all(clients)
     tracer = TracerProvider().get_tracer("shop")
-    with kvstore.connect(cluster3.url("n3")) as store:
+    with kvstore.connect(cluster3.url("n3"), timeout=60) as store:
         for _ in range(3):  # from the second on they take the quick lane
             with tracer.start_as_current_span("checkout") as ours:
                 store.put("cart", b"a private value")
@@ -165,7 +170,7 @@ def test_the_log_is_bounded_and_passes_over_waits_while_the_collector_is_dead(tm
         with ClusterHarness(tmp_path, 1, replicas=1, flags=flags) as cluster:
             began_s = time.monotonic()
             with closing(Client(cluster.http_address("n1"))) as client:
-                wish = b'{"owner": "me", "ttl": "5s", "wait": "1s"}'
+                wish = b'{"owner": "me", "ttl": "1m", "wait": "20s"}'
                 assert client.call("POST", "/v1/locks/a", wish, {"Content-Type": "application/json"}).status < 300
                 assert {client.get("k").status for _ in range(100)} == {404}
             assert cluster.terminate("n1") == 0

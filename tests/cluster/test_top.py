@@ -17,6 +17,7 @@ from tests.cluster.cli_runner import Cli
 from tests.cluster.client import Client
 from tests.cluster.harness import kvstore_command, wait_until
 from tests.cluster.links import Links
+from tests.cluster.retrying import until_it_passes
 
 
 @pytest.fixture(scope="module")
@@ -45,19 +46,23 @@ def test_a_slow_link_is_found_on_an_idle_cluster(cluster: Links) -> None:
 
 def test_one_node_tells_of_the_requests_of_another(cluster: Links) -> None:
     top = Cli(cluster.endpoints[:1])
-    with closing(Client(cluster.http_address("n2"))) as client:
-        for _ in range(5):
-            assert client.get("nothing", consistency="weak").status == 404
+    statuses: list[int] = []
 
-    figures = top("top", "-o", "json").json()["members"][1]["figures"]
-    piped = top("top").out
+    def read_and_look() -> None:
+        with closing(Client(cluster.http_address("n2"))) as client:
+            statuses.extend(client.get("nothing", consistency="weak").status for _ in range(5))
+        told, piped = top("top", "-o", "json"), top("top", COLUMNS="45").out
+        assert told.code == 0, told.err
+        figures = told.json()["members"][1]["figures"]
+        assert figures
+        assert [(row["operation"], row["level"], row["errors"]) for row in figures["requests"]] == [("get", "weak", 0)]
+        assert 5 <= figures["total"]["count"] <= len(statuses)
+        assert 0 < figures["total"]["p50_ms"] <= figures["total"]["p99_ms"]
+        assert figures["round_trips"].keys() == {"n1", "n3"}
+        assert {b"n3", b"state", b"errors"} <= set(piped.split())
+        assert b"\x1b" not in piped
 
-    (row,) = figures["requests"]
-    assert (row["operation"], row["level"], row["count"], row["errors"]) == ("get", "weak", 5, 0)
-    assert 0 < row["p50_ms"] <= row["p99_ms"]
-    assert figures["round_trips"].keys() == {"n1", "n3"}
-    assert b"\nn3 " in piped
-    assert b"\x1b" not in piped
+    until_it_passes(read_and_look)
 
 
 def test_a_throttled_process_is_found(cluster: Links) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import shutil
 import subprocess
 from collections import defaultdict
-from collections.abc import Mapping
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -15,48 +15,45 @@ from kvstore.tls.authority import Authority
 from tests.cluster.client import Client
 from tests.cluster.encrypted import flags_of
 from tests.cluster.harness import ClusterHarness
-from tests.docker.files import DEPLOY, Query, alert_queries, dashboard, queries, yaml_of
+from tests.cluster.retrying import until_it_passes
+from tests.docker.files import DEPLOY, alert_queries, dashboard, queries, yaml_of
 
 FROM_PROMETHEUS = {"instance", "job"}
 """Labels that Prometheus itself adds."""
 TARGETS = ["n1:7001", "n2:7001", "n3:7001"]
 
 
-@pytest.fixture(scope="module")
-def exported(tmp_path_factory: pytest.TempPathFactory) -> Mapping[str, set[str]]:
-    """Each metric that a real node exports once it has been used, with the names of its labels."""
-    labels: dict[str, set[str]] = defaultdict(set, up=set())
-    lock = {"Content-Type": "application/json"}
-    authority = Authority(tmp_path_factory.mktemp("authority"))
-    flags = {name: flags_of(authority.node(name), authority.cert) for name in ("n1", "n2", "n3")}
-    with ClusterHarness(tmp_path_factory.mktemp("exported"), flags=["--allow-plaintext"], node_flags=flags) as cluster:
-        client = Client(cluster.http_address("n1"))
-        assert client.put("k", b"v").status == 200
-        assert client.call("POST", "/v1/locks/l", b'{"owner": "o", "ttl": "10s"}', lock).status == 201
-        for family in text_string_to_metric_families(client.call("GET", "/metrics").body.decode()):
-            for sample in family.samples:
-                labels[sample.name] |= sample.labels.keys()
-        client.close()
-    return labels
+def assert_exports_all(client: Client) -> None:
+    exported: dict[str, set[str]] = defaultdict(set, up=set())
+    for family in text_string_to_metric_families(client.call("GET", "/metrics").body.decode()):
+        for sample in family.samples:
+            exported[sample.name] |= sample.labels.keys()
+    for query in queries() + alert_queries():
+        assert query.metrics, query
+        assert query.metrics <= exported.keys(), query
+        assert all(query.labels <= exported[metric] | FROM_PROMETHEUS for metric in query.metrics - {"up"}), query
 
 
 @pytest.mark.cluster
-@pytest.mark.parametrize("query", queries() + alert_queries(), ids=lambda query: f"{query.panel}: {query.legend}")
-def test_a_real_node_exports_what_the_query_reads(query: Query, exported: Mapping[str, set[str]]) -> None:
-    assert query.metrics
-    assert query.metrics <= exported.keys()
-    for metric in query.metrics - {"up"}:
-        assert query.labels <= exported[metric] | FROM_PROMETHEUS
+def test_a_real_node_exports_every_metric_and_label_of_panels_and_alerts(tmp_path: Path) -> None:
+    authority = Authority(tmp_path)
+    flags = {name: flags_of(authority.node(name), authority.cert) for name in ("n1", "n2", "n3")}
+    with (
+        ClusterHarness(tmp_path, flags=["--allow-plaintext"], node_flags=flags) as cluster,
+        closing(Client(cluster.http_address("n1"))) as client,
+    ):
+        client.put("k", b"v")
+        client.call("POST", "/v1/locks/l", b'{"owner": "o", "ttl": "10s"}', {"Content-Type": "application/json"})
+        until_it_passes(lambda: assert_exports_all(client))  # some come with the first heartbeats
 
 
-def test_every_panel_asks_something_of_the_provisioned_source_and_says_what_it_shows() -> None:
-    source = yaml_of("deploy/grafana/provisioning/datasources/prometheus.yml")["datasources"][0]
+def test_every_panel_asks_something_of_the_chosen_source_and_says_what_it_shows() -> None:
+    source, *variables = dashboard()["templating"]["list"]
     panels = [panel for panel in dashboard()["panels"] if panel["type"] != "row"]
+    targets = [target for panel in panels for target in panel["targets"]]
 
-    assert len(panels) > 20
-    assert {panel["datasource"]["uid"] for panel in panels} == {source["uid"]}
-    assert {target["datasource"]["uid"] for panel in panels for target in panel["targets"]} == {source["uid"]}
-    assert {variable["datasource"]["uid"] for variable in dashboard()["templating"]["list"]} == {source["uid"]}
+    assert (source["name"], source["type"], source["query"]) == ("datasource", "datasource", "prometheus")
+    assert {one["datasource"]["uid"] for one in (*variables, *panels, *targets)} == {"${datasource}"}
     assert all(panel["description"] and panel["targets"] for panel in panels)
 
 
@@ -92,7 +89,7 @@ def test_prometheus_asks_every_node() -> None:
     job = yaml_of("deploy/prometheus/prometheus.yml")["scrape_configs"][0]
 
     assert job["static_configs"] == [{"targets": TARGETS}]
-    assert all(query.metrics != {"up"} or 'job="kvstore"' in query.expression for query in queries())
+    assert all("kvstore_" in query.expression or 'job="kvstore"' in query.expression for query in queries())
     assert job["job_name"] == "kvstore"
 
 

@@ -1,7 +1,7 @@
 apiVersion: 1
 datasources:
   - name: Prometheus
-    uid: kvstore-prometheus # the dashboard's panels name it
+    uid: kvstore-prometheus
     type: prometheus
     access: proxy
     url: http://prometheus:9090
