@@ -28,7 +28,9 @@ from kvstore.copying.report import Report
 from kvstore.copying.side import REFUSALS, Side
 from kvstore.errors import KvstoreError, NotAllowed
 
+COMPLETE = "the copy is complete"
 UNFINISHED = "the copy is not complete: the same command resumes it"
+UNSAVED = "the backup is not complete: the same command begins it anew"
 WHAT_TRAVELS = "values, content types and times to live travel; versions, locks, fences, votes and tokens don't"
 TROUBLE_EVERY_S = 5.0
 
@@ -56,7 +58,7 @@ class Job:
             except OSError as error:
                 if not ending.known_of_the_change():
                     raise
-                raise CommandFailed(f"{error}; {UNFINISHED}") from None
+                raise CommandFailed(f"{error}; {ending.known_of_the_change()}") from None
         return self._report
 
     async def _run(self) -> None:
@@ -105,8 +107,11 @@ class Job:
                 backup = await save_snapshot(nodes, lambda _: path, [], self._progress, self.prefix)
         else:
             report.say(WHAT_TRAVELS)
+            ending.know(UNSAVED)
             backup = await save(source, path, report)
+            ending.know("the backup is written, but not compared with FROM: --check does that")
             await check(source, Saved([backup], self.prefix), report)
+        ending.know(COMPLETE)
         described(backup)
         report.keys = report.written = report.checked = backup.tail.keys
 
@@ -119,12 +124,13 @@ class Job:
         ending.know(UNFINISHED)
         with closing(self._ledger()) as ledger:
             copier = Copier(source, target, ledger, self._report, deletes=self.deletes)
-            await (
-                self._follow(Follower(source, copier)) if self.follows and isinstance(source, Side) else copier.run()
-            )
+            if self.follows and isinstance(source, Side):
+                await self._follow(Follower(source, copier))
+            else:
+                await copier.run()
             if not self._report.different.count and not self._report.refused:
                 ledger.forget()
-                ending.know("the copy is complete")
+                ending.know(COMPLETE)
 
     def _ledger(self) -> Ledger:
         try:

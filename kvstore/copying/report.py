@@ -50,7 +50,8 @@ class Report:
         """So many keys of the source are behind it."""
         total = None if self.keys is None else max(done, self.keys)
         of = "" if total is None else f" of {total:,}"
-        self.show(f"{doing}: {done:,}{of} keys, {self.written:,} written", done, total)
+        written = f", {self.written:,} written" if self.written else ""
+        self.show(f"{doing}: {done:,}{of} keys{written}", done, total)
 
     def refuse(self, key: str, why: KvstoreError) -> None:
         """The target does not take it. Raises that error where it is one too many."""
