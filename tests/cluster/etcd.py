@@ -9,8 +9,10 @@ import subprocess
 import time
 from collections.abc import Sequence
 from contextlib import suppress
+from http import HTTPStatus
 from pathlib import Path
 from typing import Any, Self
+from urllib.error import HTTPError
 from urllib.request import ProxyHandler, build_opener
 
 import orjson
@@ -77,12 +79,22 @@ class EtcdCluster:
 
     def leader(self) -> int:
         """The member that leads. None may be paused."""
-        self._wait_for(*self._processes)
-        said = {member: self.ask("maintenance/status", member=member) for member in self._processes}
-        return next(member for member, its in said.items() if its.get("leader") == its["header"]["member_id"])
+        while True:  # a busy machine may have them elect at any time
+            self._wait_for(*self._processes)
+            for member in self._processes:
+                status = self.ask("maintenance/status", member=member)
+                if status.get("leader") == status["header"]["member_id"]:
+                    return member
 
     def ask(self, call: str, /, member: int = 0, **request: Any) -> Any:
-        """A call of the JSON gateway, such as `kv/range`, as another program would make it."""
+        """A call of the JSON gateway, such as `kv/range`, as another program would make it: again after an election."""
+        try:
+            return self._fetch(member, f"v3/{call}", orjson.dumps(request))
+        except HTTPError as error:
+            error.close()
+            if error.code != HTTPStatus.SERVICE_UNAVAILABLE:
+                raise
+        self._wait_for(member)
         return self._fetch(member, f"v3/{call}", orjson.dumps(request))
 
     def _fetch(self, member: int, path: str, body: bytes | None = None) -> Any:

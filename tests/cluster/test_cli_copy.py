@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import os
 import signal
+import sqlite3
 import subprocess
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 
 import pytest
@@ -151,7 +152,10 @@ def test_what_a_follower_has_not_heard_of_arrives(cli: Cli, files: tuple[str, st
     old, new = files
     write(old, Put("deleted", "1"))
     with following(cli, old, new) as copy:
-        copy.send_signal(signal.SIGSTOP)
+        with closing(sqlite3.connect(old.removeprefix("file:"), timeout=60)) as file:
+            file.execute("BEGIN EXCLUSIVE")  # stopped in the middle of a read, it would keep all writers out
+            copy.send_signal(signal.SIGSTOP)
+            os.waitpid(copy.pid, os.WUNTRACED)
         write(old, Delete("deleted"), *(Put(str(number % 300), str(number)) for number in range(changes)))
         assert ("comparing every key" in finish(copy)) == (changes > KEPT)
     assert held(new) == held(old)

@@ -90,10 +90,11 @@ async def test_a_workload_that_the_store_refuses_is_skipped(tmp_path: Path) -> N
     assert skipped == {"vote": "the store refuses (It has no votes)"}
 
 
-def test_the_same_users_load_an_engine(etcd: EtcdCluster, tmp_path: Path) -> None:
+def test_the_same_users_load_an_engine(tmp_path: Path) -> None:
     (thresholds := tmp_path / "thresholds.toml").write_text("[any]\nfailures_max = 0")
     users = ("-u", "12", "-r", "12", "-t", "2s")
-    ended = run_locust(etcd.address, tmp_path, *users, "--no-judge", "--thresholds", str(thresholds))
+    with EtcdCluster(tmp_path / "etcd", 1) as lone:  # among several, an election may fail a request
+        ended = run_locust(lone.address, tmp_path, *users, "--no-judge", "--thresholds", str(thresholds))
     assert ended.code == 0
     names = {row["measured"]["name"] for row in ended.verdict["rows"]}
     assert {"PUT /v1/kv [strong] if-match", "PUT /v1/kv [strong] fence", "DELETE /v1/locks [strong]"} <= names
