@@ -75,9 +75,8 @@ class Batch:
 
     async def _results_of(self, part: Part) -> Results:
         if self._failures:  # it might overtake what is in doubt
-            return [Unavailable("An earlier part of the batch failed, so this was not sent. Send it again.")] * len(
-                part
-            )
+            unsent = Unavailable("An earlier part of the batch failed, so this was not sent. Send it again.")
+            return [unsent] * len(part)
         mark = Mark(self._key and f"{self._key}\0{part[0]}-{part[-1]}") if self._key or self._idempotent else None
         groups = [[self._steps[place]] for place in part]
         try:

@@ -2,15 +2,24 @@
 
 from __future__ import annotations
 
+import math
 import time
+from collections import Counter
+from collections.abc import Mapping
+from functools import partial
 
 from kvstore.cluster.protocol.intents import VERDICT_KEPT_MS
-from kvstore.engines.calls import Call
+from kvstore.engines.calls import Call, each
+from kvstore.engines.reading import wall_ms
 from kvstore.errors import Unsupported
 from kvstore.limits import TTL_S_MIN
 
 SHARED_S = 10.0
 """So long the marks of writes are bound to the same lease. Longer, and the engine would delete too many in one step."""
+POOL_S = 60
+"""So long a pool is used, and only for values that live as long: to them a second more means little."""
+POOLED_KEYS_MAX = 1_000
+"""Of one lease, which the engine deletes in one step."""
 
 
 class Leases:
@@ -19,6 +28,7 @@ class Leases:
     def __init__(self) -> None:
         self._shortest_s = 0.0
         self._shared, self._shared_until_s = 0, 0.0
+        self._pool = _Pool()
 
     async def check(self, call: Call, ttl_ms: int) -> None:
         """Raises Unsupported for a time to live that is shorter than any lease."""
@@ -31,6 +41,15 @@ class Leases:
                 limit=self._shortest_s,
             )
 
+    async def for_values(self, call: Call, ttls_s: Mapping[bytes, float], *, is_bulk: bool) -> dict[bytes, int]:
+        """By key, one that lasts so long. is_bulk: it may last up to two seconds longer, and be that of others, too."""
+        exact = {key: ttl_s for key, ttl_s in ttls_s.items() if not is_bulk or ttl_s < POOL_S}
+        granted = await each(partial(call.ask, call.engine.lease), set(exact.values()))
+        if self._pool.is_stale:
+            self._pool = _Pool()
+        pooled = await self._pool.leases(call, {key: ttls_s[key] for key in ttls_s.keys() - exact.keys()})
+        return pooled | {key: granted[ttl_s].id for key, ttl_s in exact.items()}
+
     async def for_marks(self, call: Call) -> int:
         """One that lasts as long as an idempotency key is to be remembered."""
         if (now_s := time.monotonic()) >= self._shared_until_s:
@@ -39,5 +58,37 @@ class Leases:
         return self._shared
 
     def doubt(self) -> None:
-        """Somebody may have revoked that one."""
-        self._shared_until_s = 0.0
+        """Somebody may have revoked one that is remembered."""
+        self._shared_until_s, self._pool = 0.0, _Pool()
+
+
+class _Pool:
+    """Leases by the second in which they end. A new one costs the engine as much as a commit does."""
+
+    def __init__(self) -> None:
+        self._began_s, self._began_wall_s = time.monotonic(), wall_ms() / 1000
+        self._keys: Counter[int] = Counter()
+        self._leases: dict[tuple[int, int], int] = {}
+
+    @property
+    def is_stale(self) -> bool:
+        """Whether it is old, or this machine has slept, which the leases have not."""
+        age_s = time.monotonic() - self._began_s
+        return age_s > POOL_S or wall_ms() / 1000 - self._began_wall_s > age_s + 1
+
+    async def leases(self, call: Call, ttls_s: Mapping[bytes, float]) -> dict[bytes, int]:
+        """By key, one that lasts at least so long."""
+        now_s = time.monotonic()
+        slots = {key: self._slot(math.ceil(now_s + ttl_s)) for key, ttl_s in ttls_s.items()}
+
+        async def grant(slot: tuple[int, int]) -> None:
+            if slot not in self._leases:
+                self._leases[slot] = (await call.ask(call.engine.lease, slot[0] - now_s)).id
+
+        await each(grant, set(slots.values()))
+        return {key: self._leases[slot] for key, slot in slots.items()}
+
+    def _slot(self, end_s: int) -> tuple[int, int]:
+        """For one more key: that second, and which of its leases."""
+        self._keys[end_s] += 1
+        return end_s, self._keys[end_s] // POOLED_KEYS_MAX

@@ -250,7 +250,8 @@ class EngineStore:
             while (found := await call.cell(key)) is None:
                 if await call.commit({key: 0}, [Write(key, msgspec.json.encode(ours))]):
                     return plans.decision_of(name, ours, True)
-        return plans.decision_of(name, layout.decoded(found, vote.Decision), False)
+        decided = layout.decoded(found, vote.Decision)
+        return plans.decision_of(name, decided, call.is_in_doubt and decided == ours)
 
     async def decision(self, name: str, *, timeout_s: float | None) -> values.Decision | None:
         """What the vote decided; None while nothing is."""

@@ -6,7 +6,6 @@ Kung and Robinson, "On optimistic methods for concurrency control" (1981). A pla
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from functools import partial
 from typing import Any
 
 import msgspec
@@ -18,10 +17,10 @@ from kvstore.client.values import Value, Written
 from kvstore.cluster.levels import Level
 from kvstore.cluster.locks.lock_state import LockState
 from kvstore.cluster.protocol.edits import Edit, Set
-from kvstore.cluster.requests import ALWAYS
+from kvstore.cluster.requests import ALWAYS, ConditionKind
 from kvstore.engines import layout
-from kvstore.engines.calls import Call, each
-from kvstore.engines.engine import Cell, Lease, Write
+from kvstore.engines.calls import Call
+from kvstore.engines.engine import Cell, Write
 from kvstore.engines.layout import DELETED, FENCES, NO_NOTE, NOTE, Note
 from kvstore.engines.leases import Leases
 from kvstore.engines.marks import Mark
@@ -48,6 +47,13 @@ def is_blind(edit: Edit) -> bool:
     return False
 
 
+def _creates(edit: Edit) -> bool:
+    match edit:
+        case Edit(Set(value=bytes()), fence=None):
+            return edit.condition.kind == ConditionKind.IF_ABSENT
+    return False
+
+
 class Transaction:
     """Groups of steps in one commit. Each group is all or nothing; no two have a key in common."""
 
@@ -66,6 +72,8 @@ class Transaction:
             *(FENCES + key for key in self._fenced),
             *([self._mark.key] if self._mark else []),
         ]
+        self._only_creates = len(groups) > 1 and all(_creates(step.edit) for step in steps)
+        """As a copy's batches do. It takes the keys for absent without a look: the commit tells if they are not."""
         self._cells: dict[bytes, Cell] = {}
         self._records: dict[bytes, Record] = {}
 
@@ -73,7 +81,8 @@ class Transaction:
         """Of each step; of a group that is refused, only the refusal. Raises KvstoreError."""
         call, mark = self._call, self._mark
         with call.writing(mark.idempotency_key if mark else None):
-            await (self._look() if self._keys or self._must_mark else call.ask(call.engine.ready))
+            must_look = self._must_mark or (self._keys and not self._only_creates)
+            await (self._look() if must_look else call.ask(call.engine.ready))
             while mark is None or mark.key not in self._cells:
                 results, writes = await self._worked_out()
                 if not writes and not self._must_mark:
@@ -124,26 +133,24 @@ class Transaction:
             for key, record in changed.items()
             if record.expires_at_ms not in (0, self._record(key).expires_at_ms)
         }
-        leases = await each(partial(call.ask, call.engine.lease), set(ttls_s.values()))
-        writes = [
-            one for key, record in changed.items() for one in self._writes(key, record, leases.get(ttls_s.get(key)))
-        ]
+        leases = await self._leases.for_values(call, ttls_s, is_bulk=len(self._groups) > 1)
+        writes = [one for key, record in changed.items() for one in self._writes(key, record, leases.get(key))]
         if any(write.value is None for write in writes):
             writes.append(Write(DELETED, b""))
         return [result for results, _ in ran for result in results], writes
 
-    def _writes(self, key: bytes, record: Record, new: Lease | None) -> Iterator[Write]:
+    def _writes(self, key: bytes, record: Record, new_lease: int | None) -> Iterator[Write]:
         if record.fences != self._record(key).fences:
             yield Write(FENCES + key, msgspec.json.encode(record.fences))
         if record.origin != PENDING:
             return
-        lease = new.id if new else self._cells[key].lease if record.expires_at_ms else 0
+        lease = new_lease or (self._cells[key].lease if record.expires_at_ms else 0)
         yield Write(key, record.value, lease)
         if record.value is None:
             yield Write(NOTE + key, None)
             return
         # A lease that is kept may be another program's, which renews it: its end is not ours to note.
-        is_ours = new or (lease and layout.note_of(self._cells[key], self._cells).expires_at_ms)
+        is_ours = new_lease or (lease and layout.note_of(self._cells[key], self._cells).expires_at_ms)
         if (note := Note(record.content_type, record.expires_at_ms if is_ours else 0)) != NO_NOTE:
             yield Write(NOTE + key, msgspec.json.encode(note), lease)
 

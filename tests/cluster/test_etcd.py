@@ -121,6 +121,18 @@ def test_what_etcd_can_not_do_is_refused_by_name(db: Client) -> None:
     assert db.count() == 0
 
 
+@pytest.mark.usefixtures("patient")
+def test_batches_share_leases_and_outlive_their_loss(etcd: EtcdCluster, db: Client) -> None:
+    for _ in range(2):
+        db.batch([Put(f"k{number:02}", "", ttl=600 + number / 50) for number in range(50)])
+        found = etcd.ask("kv/range", key=coded("k"), range_end=coded("l"))["kvs"]
+        leases = {kv["lease"] for kv in found}
+        assert (len(found), len(leases) <= 2) == (50, True)
+        assert 601 <= int(etcd.ask("lease/timetolive", ID=found[-1]["lease"])["grantedTTL"]) <= 602
+        for lease in leases:
+            etcd.ask("lease/revoke", ID=lease)
+
+
 def test_a_listing_that_narrows_its_range_misses_nothing(db: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvstore.engines.etcd.WALK_KEYS_MAX", 5)
     keys = sorted(f"{prefix}{number}" for prefix in ("", "_", "a" * 300, "b/c/", "ÿ") for number in range(150))
@@ -196,7 +208,7 @@ class Lossy:
 
 
 @pytest.fixture
-async def lossy(etcd: EtcdCluster, db: Client) -> AsyncIterator[Lossy]:
+async def lossy(etcd: EtcdCluster, db: Client, patient: None) -> AsyncIterator[Lossy]:
     proxy = Lossy(f"http://{etcd.hosts[0]}")
     async with RawTestServer(proxy.handle) as server:
         proxy.address = f"etcd://127.0.0.1:{server.port}"
@@ -209,6 +221,8 @@ async def test_a_lost_answer_is_found_out(lossy: Lossy) -> None:
         assert await client.txn([kvstore.Get("n"), Incr("n")]) == [None, 1]
         lossy.loses = True
         assert [*map(type, await client.batch([Put("k", "", create=True)]))] == [kvstore.Written]
+        lossy.loses = True
+        assert (await client.vote("v", "me")).is_new
         lossy.loses = True
         async with client.lock("l", wait=0):
             assert await client.incr("n") == 2

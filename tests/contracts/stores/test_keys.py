@@ -136,6 +136,8 @@ async def test_a_batch_has_a_result_for_each_operation(db: AsyncClient) -> None:
         kvstore.Written,
     ]
     assert [entry.key async for entry in db.list()] == ["d"]
+    created = await db.batch([Put(key, "5", create=True) for key in "de"])
+    assert [*map(type, created)] == [kvstore.Exists, kvstore.Written]
     with pytest.raises(kvstore.TooLarge):
         await db.batch([Get("a")] * 1_001)
     assert await db.batch([]) == []
