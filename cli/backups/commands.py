@@ -70,7 +70,8 @@ def restore_command(choices: Choices, files: tuple[Path, ...]) -> None:
 
     Start its nodes first, and applications afterwards. FILE may be a folder, for its newest backup. Of backups that
     were made with --since name the last: the others are found beside it. Versions and fences go up, and all locks are
-    free. Exit 4 if the cluster has data, 9 if a file is damaged; nothing is written then.
+    free. Exit 4 if the cluster has data, 9 if a file is damaged; nothing is written then. Exit 6 if it broke off:
+    run it again.
     """
     from kvstore.cli.backups.restoring import restore_from  # noqa: PLC0415
 

@@ -10,13 +10,14 @@ from kvstore.backup.over_http import restore
 from kvstore.cli import ending
 from kvstore.cli.backups.files import checking, described, failures_told
 from kvstore.cli.choices import Choices
+from kvstore.cli.errors import CommandFailed, ExitCode, in_words
 from kvstore.cli.output import note, show_fields
 from kvstore.cli.progress import Progress
 from kvstore.client.over_http.nodes import Nodes
 from kvstore.cluster.snapshots.entries import Entry
 from kvstore.errors import KvstoreError
 
-UNFINISHED = "the cluster has only a part of the backup: run the same command again before applications use it"
+UNFINISHED = "the cluster may have only a part of the backup: run the same command again before applications use it"
 
 
 def restore_from(choices: Choices, files: Sequence[Path]) -> None:
@@ -38,15 +39,26 @@ def restore_from(choices: Choices, files: Sequence[Path]) -> None:
         for backup in chain:
             backup.check(checking(progress, backup.path))
         total = chain[0].tail.keys if len(chain) == 1 else sum(entry.is_value for entry in entries_of(chain))
-    with failures_told(), Progress() as progress:  # a bar that was full once tells no time that is left
-        try:
+    try:
+        with failures_told(), Progress() as progress:  # a bar that was full once tells no time that is left
             ending.run(send())
-        except KvstoreError as error:
-            if ending.known_of_the_change() and error.code != "restore-refused":
-                note(f"kvstore: {UNFINISHED}")
-            raise
+    except (KvstoreError, CommandFailed) as error:
+        if ending.known_of_the_change():
+            raise _broken_off(error) from None
+        raise
     ending.know("the backup is restored")
     if not keys:
         note(f"kvstore: {chain[-1].path} has no keys; if it was made after they were lost, restore an older one")
     moment = described(chain[-1])["moment"]
     show_fields({"files": [str(one.path) for one in chain], "moment": moment, "keys": keys}, choices.output)
+
+
+def _broken_off(error: KvstoreError | CommandFailed) -> CommandFailed:
+    """The error itself is of the last request alone, and may say that nothing was applied."""
+    if isinstance(error, CommandFailed):
+        why = str(error)
+    elif tried := error.fields.get("tried"):
+        why = "; ".join(f"{endpoint}: {reason}" for endpoint, reason in tried.items())
+    else:
+        why = f"of its last request: {in_words(error)}"
+    return CommandFailed(f"the restore broke off ({why})\nkvstore: {UNFINISHED}", ExitCode.UNKNOWN)

@@ -6,6 +6,7 @@ import os
 import sys
 import time
 from collections.abc import Callable, Sequence
+from functools import partial
 from pathlib import Path
 
 from kvstore.backup import rotation
@@ -15,7 +16,7 @@ from kvstore.backup.over_http import Reading
 from kvstore.cli import ending
 from kvstore.cli.backups.files import checking, described, failures_told
 from kvstore.cli.choices import Choices
-from kvstore.cli.errors import CommandFailed
+from kvstore.cli.errors import CommandFailed, ExitCode
 from kvstore.cli.output import note, show_fields
 from kvstore.cli.progress import Progress
 from kvstore.client.over_http.nodes import Nodes
@@ -29,6 +30,10 @@ PathAt = Callable[[int], Path]
 """Where the backup of that moment goes."""
 
 
+class _OfAnotherCluster(CommandFailed):
+    """What a backup was to build on."""
+
+
 def into_file(choices: Choices, path: Path, since: Path | None) -> None:
     """Raises CommandFailed, KvstoreError."""
     show_fields(described(_save(choices, lambda _: path, since)), choices.output)
@@ -37,9 +42,14 @@ def into_file(choices: Choices, path: Path, since: Path | None) -> None:
 def into_folder(choices: Choices, folder: Path, keep: int, since: Path | None) -> None:
     """Raises the same, and has removed nothing then."""
     with failures_told(), rotation.alone_in(folder):
-        if since and since.samefile(folder) and not rotation.can_build_on(folder, keep):
-            since = None
-        backup = _save(choices, lambda moment_ms: folder / rotation.name_of(moment_ms), since)
+        save = partial(_save, choices, lambda moment_ms: folder / rotation.name_of(moment_ms))
+        if since is None or not since.samefile(folder):
+            backup = save(since)
+        else:
+            try:
+                backup = save(since if rotation.can_build_on(folder, keep) else None)
+            except _OfAnotherCluster:  # as after a restore: a schedule must go on
+                backup = save(None)
         gone = rotation.rotate(folder, backup, keep)
     show_fields({**described(backup), "removed": [path.name for path in gone]}, choices.output)
 
@@ -105,7 +115,8 @@ def _base(chain: Sequence[Backup], path: Path, cluster_id: str) -> tuple[str, by
     if path.exists() and any(path.samefile(one.path) for one in chain):
         raise BackupError(f"{path} would replace what it builds on, and nothing was written; take another name")
     if chain[-1].head.cluster_id != cluster_id:
-        raise BackupError(f"{chain[-1].path} is of another cluster, and nothing was written; leave --since out")
+        words = f"{chain[-1].path} is of another cluster, and nothing was written; leave --since out"
+        raise _OfAnotherCluster(words, ExitCode.USAGE)
     if len(chain) >= LENGTH_MAX:
         raise BackupError(f"{LENGTH_MAX} backups build on each other, and nothing was written; leave --since out")
     return chain[-1].head.name, os.fsencode(chain[-1].path.resolve())

@@ -82,12 +82,16 @@ class Restoring:
 
     async def _begin(self, part: Part, before: Mark) -> Mark:
         now_ms, majority = self._context.ballots.now_ms(), self._registers.majority
-        for prefix, what in ((b"", "keys"), (VOTES, "votes")):
+        # Locks that are free count, too: nodes remember the fences that were granted here, and would go on taking them.
+        for prefix, what in ((b"", "keys"), (VOTES, "votes"), (LOCKS, "locks that have been used")):
             found = await self._page(ListRequest(prefix, None, 1, False, Level.STRONG, majority, STEP_S))
             if not isinstance(found, Listed):
                 raise TooFew("too few members answer to tell whether the cluster is empty")
             if found.entries:
-                raise Refusal(f"The cluster is not empty: it has data ({what}). Start a new one on empty folders")
+                again = ", and all of this backup was restored into it before" if before.backup == part.backup else ""
+                raise Refusal(
+                    f"The cluster is not empty: it has data ({what}){again}. Start a new one on empty folders"
+                )
         if not before.is_done and now_ms < before.began_ms + ALONE_MS:
             raise Refusal("Another backup is being restored; if that was given up, try again in a minute")
         return await self._exchange(before, Mark(part.backup, max(now_ms, part.fence + 1, before.fence), now_ms, False))

@@ -102,10 +102,14 @@ async def restore(visit: Visit) -> Answer:
             raise Problem("outcome-unknown", f"{detail} To repeat it is safe.", outcome="unknown") from None
         raise Problem("quorum-unavailable", f"{detail} No key was written.") from None
     except Refusal as why:
-        is_first = not part.entries and not part.is_last
-        means = "Nothing was changed" if is_first else "This part was not written; those sent before may be"
-        raise Problem("restore-refused", f"{why}. {means}.") from None
+        raise Problem("restore-refused", f"{why}. {_meaning_of_refusal(part)}.") from None
     return json_answer({})
+
+
+def _meaning_of_refusal(part: Part) -> str:
+    if part.entries or part.is_last:
+        return "Nothing was written this time; what was sent before may be, this part too"
+    return "Nothing was changed"
 
 
 def _check(part: Part, value_bytes_max: int) -> list[tokens.Token]:
@@ -114,7 +118,7 @@ def _check(part: Part, value_bytes_max: int) -> list[tokens.Token]:
         raise checks.bad("entries", "the last part has none; send them in one before it")
     largest = max([part.value_bytes, *(len(one.value or b"") for one in part.entries if one.is_value)])
     if largest > value_bytes_max:
-        detail = f"The backup has a value of {largest:,} bytes, and nothing was changed. Raise --value-bytes-max."
+        detail = f"The backup has a value of {largest:,} bytes: raise --value-bytes-max. {_meaning_of_refusal(part)}."
         raise Problem("too-large", detail, limit=value_bytes_max)
     for entry in part.entries:
         checks.key(entry.key.removeprefix(REGISTER))

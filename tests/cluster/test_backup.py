@@ -166,6 +166,25 @@ async def test_a_restore_that_broke_off_goes_on_and_passes_clocks_that_were_ahea
             await client.put("04499", "mine", fence=lock)
 
 
+def test_a_restore_refuses_a_cluster_whose_locks_were_used(lone: ClusterHarness, tmp_path: Path) -> None:
+    cli, file = Cli(lone.endpoints), str(tmp_path / "backup")
+    with kvstore.connect(lone.endpoints, timeout=30) as client, client.lock("job", ttl=600) as lock:
+        client.put("k", "saved", fence=lock)
+        assert cli("backup", file).code == 0
+        client.delete("k")
+        refused = cli("restore", file)  # it would free the lock under its holder, whose fence the node knows as good
+        assert (refused.code, "locks" in refused.err, client.count("")) == (4, True, 0)
+
+
+def test_a_restore_that_fails_midway_never_says_that_nothing_was_written(lone: ClusterHarness, tmp_path: Path) -> None:
+    with Writer(tmp_path / "backup", Head("odd", 1)) as writer:
+        writer.add(Entry(b"large", 1, bytes(1 << 20), "text/plain"))
+        writer.add(Entry(b"no key \xff", 1, b"", "text/plain"))
+        writer.finish()
+    ended = Cli(lone.endpoints)("restore", str(tmp_path / "backup"))
+    assert (ended.code, "may have only a part" in ended.err) == (6, True), ended.err
+
+
 def test_a_folder_rotates_on_a_schedule_and_loses_nothing_else(lone: ClusterHarness, tmp_path: Path) -> None:
     cli, folder = Cli(lone.endpoints), tmp_path / "backups"
     base = Path(cli("backup", "--to", str(folder)).json()["file"])
@@ -190,6 +209,10 @@ def test_a_folder_ends_its_chains_outlasts_an_emptied_cluster_and_hides_no_damag
 ) -> None:
     cli, folder = Cli(lone.endpoints), tmp_path / "backups"
     cli("put", "k", "v")
+    folder.mkdir()
+    with Writer(folder / "before the restore", Head("old", 1, "another cluster")) as writer:
+        writer.finish()
+    assert cli("backup", str(tmp_path / "mixed"), "--since", str(folder)).code == 2
     made = [cli("backup", "--to", str(folder), "--since", str(folder), "--keep", "2").json() for _ in range(4)]
     assert [("since" in one, len(one["removed"])) for one in made] == [(False, 0), (True, 0), (False, 0), (True, 2)]
 
