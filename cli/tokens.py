@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import sys
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
@@ -19,7 +20,6 @@ from kvstore.cli.ending import change
 from kvstore.cli.errors import CommandFailed, ExitCode, in_words
 from kvstore.cli.opening import with_nodes
 from kvstore.cli.options import (
-    DURATION,
     KEY,
     NewPath,
     Read,
@@ -29,7 +29,7 @@ from kvstore.cli.options import (
     output_option_saying,
 )
 from kvstore.cli.output import note, show_fields, show_rows, visible, wants_json
-from kvstore.durations import duration_text
+from kvstore.durations import duration_text, seconds_of
 from kvstore.errors import OutcomeUnknown
 from kvstore.paths import TOKENS, WHOAMI
 
@@ -38,8 +38,23 @@ if TYPE_CHECKING:
 
 TIMEOUT_S = 10.0
 """Longer than a node tries: its own answer says more than silence."""
+NAME_CHARACTERS_MAX = 63
 
 Token = Mapping[str, Any]
+
+
+def _lifetime(text: str) -> float | None:
+    try:
+        return None if text == "never" else seconds_of(text)
+    except ValueError:
+        raise ValueError(f"{text!r} is no duration; write 30m (minutes), 12h, 90d or never") from None
+
+
+def _name(text: str) -> str:
+    """A token in its place is not sent: paths stand in the logs of proxies."""
+    if "kvs_" in text and len(text) > NAME_CHARACTERS_MAX:
+        raise ValueError("that is a token, not its name; `kvstore token whoami` with that token in use tells the name")
+    return str(KEY.convert(text, None, None))
 
 
 @click.group("token")
@@ -53,7 +68,7 @@ def token_command() -> None:
 
 
 @token_command.command("create")
-@click.argument("name", type=KEY)
+@click.argument("name", type=Read("name", _name))
 @option(
     "--allow",
     type=Read("right", Grant.parse),
@@ -61,7 +76,7 @@ def token_command() -> None:
     metavar="RIGHT:PREFIX",
     help="read, write, lock or admin, for a prefix: read:app/. Once for each; none implies another.",
 )
-@option("--expires", type=DURATION, help="After this time: 12h, 90d. Never if not said.")
+@option("--expires", type=Read("duration", _lifetime), help="After this time: 12h, 90d. Never if not said.")
 @option(
     "--out", type=NewPath(path_type=Path), metavar="FILE", help="Write it to this new file, which only you may read."
 )
@@ -73,6 +88,7 @@ def create_command(
 ) -> None:
     """Make the token NAME and print it, this once."""
     wish = {"name": name, "allow": list(map(str, allow))}
+    out = None if str(out) == "-" else out
     if expires is not None:
         wish["expires"] = duration_text(expires)
     if out is None:
@@ -131,7 +147,7 @@ def list_command(choices: Choices) -> None:
 
 
 @token_command.command("revoke")
-@click.argument("name", type=KEY)
+@click.argument("name", type=Read("name", _name))
 @choices_options
 @click.pass_obj
 def revoke_command(choices: Choices, *, name: str) -> None:
@@ -166,4 +182,5 @@ def _changed(choices: Choices, what: str, method: str, path: str, body: bytes = 
 def _shown(token: Token, choices: Choices) -> Token:
     if wants_json(choices.output):
         return token
-    return {**token, "allow": " ".join(token["allow"]) or "-", "expires_at": token["expires_at"] or "never"}
+    expires_at = re.sub(r"\.\d+", "", token["expires_at"] or "never")
+    return {**token, "allow": " ".join(token["allow"]) or "-", "expires_at": expires_at}

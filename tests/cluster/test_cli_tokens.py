@@ -54,6 +54,13 @@ def test_a_token_is_made_used_listed_and_revoked(cli: Cli, tmp_path: Path) -> No
     assert (refused.code, "KVSTORE_TOKEN" in refused.err) == (ExitCode.NOT_ALLOWED, True)
 
 
+def test_a_token_is_not_taken_for_its_name(cli: Cli) -> None:
+    token = cli("token", "create", "lasting", "--expires=never", "--out=-").out.decode().strip()
+    assert cli("token", "whoami", KVSTORE_TOKEN=token).json() == {"name": "lasting", "allow": [], "expires_at": None}
+    refused = cli("token", "revoke", token)
+    assert (refused.code, "whoami" in refused.err, token in refused.err) == (ExitCode.USAGE, True, False)
+
+
 @pytest.mark.parametrize(
     "given", ["--token={}", "--token-file={}", "--endpoints=me:kvs_{}@127.0.0.1:1", "--endpoints=127.0.0.1:1?token={}"]
 )
