@@ -69,7 +69,8 @@ class Guard:
     def _is_ours(self, name: str) -> bool:
         if name in self._own or name == "localhost" or name.endswith(".localhost"):
             return True
-        return _is_address(name) or name in self._members()
+        wildcard = f"*.{name.partition('.')[2]}"  # as a certificate has it
+        return _is_address(name) or not {name, wildcard}.isdisjoint(self._members())
 
     def _check_origin(self, origins: list[str], host: str) -> None:
         for origin in origins:

@@ -11,6 +11,7 @@ import os
 import secrets
 import tempfile
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -94,13 +95,20 @@ class Authority:
         draft = (
             _draft(name, key, since, until, signs=False)
             .issuer_name(self._certificate.subject)
-            .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(self._signer.public_key()), False)
+            .add_extension(self._identifier(), False)
             .add_extension(x509.ExtendedKeyUsage([pem.AS_SERVER, pem.AS_CLIENT] if hosts else [pem.AS_CLIENT]), False)
         )
         if hosts:
             draft = draft.add_extension(x509.SubjectAlternativeName(map(_alternative_name, hosts)), False)
         self._save(name, draft.sign(self._signer, hashes.SHA256()), key)
         return Issued(name, *self._files(name), hosts, until)
+
+    def _identifier(self) -> x509.AuthorityKeyIdentifier:
+        """The one that the authority gives itself: tools derive it from the key in different ways."""
+        with suppress(x509.ExtensionNotFound, *pem.MALFORMED):
+            own = self._certificate.extensions.get_extension_for_class(x509.SubjectKeyIdentifier).value
+            return x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(own)
+        return x509.AuthorityKeyIdentifier.from_issuer_public_key(self._signer.public_key())
 
     def _save(self, name: str, certificate: x509.Certificate, key: ec.EllipticCurvePrivateKey) -> None:
         cert_file, key_file = self._files(name)

@@ -5,12 +5,24 @@ from __future__ import annotations
 import ssl
 from contextlib import suppress
 from dataclasses import dataclass
+from datetime import datetime
 
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 
 from kvstore.tls import pem
 from kvstore.tls.files import TlsFiles
+
+_NOT_VERIFIED = {
+    9: "has an authority that is not yet valid: wait, or set this machine's clock",
+    10: "has an authority that has expired: renew that, in this file or in {ca}",
+    26: "is not made for this use: its key usage and type must allow both servers and clients",
+}
+"""By OpenSSL's X509_V_ERR."""
+_UNKNOWN_AUTHORITY = (
+    "is from an unknown authority, or its chain is not valid ({why}): {ca} must hold the authority that has signed it, "
+    "or this file those in between"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -22,20 +34,22 @@ class Credentials:
     authorities: frozenset[x509.Certificate]
     listening: ssl.SSLContext
     dialling: ssl.SSLContext
+    expires: datetime
+    """When its certificate does; or that of its issuer, or the last of its authorities, if that is sooner."""
 
     def has_issuer_of(self, certificate: x509.Certificate) -> bool:
         """Whether one of its authorities has itself signed that."""
-        for issuer in self.authorities:
-            with suppress(ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm):
-                certificate.verify_directly_issued_by(issuer)
-                return True
-        return False
+        return any(_has_signed(one, certificate) for one in self.authorities)
 
 
 def load(files: TlsFiles) -> Credentials:
     """Raises ValueError, whose text names the file and says what to do."""
     chain, key = pem.read_pair(files.cert, files.key)
-    if fault := pem.out_of_date(chain[0]) or why_not_of_node(chain[0], files.node):
+    try:
+        fault = pem.out_of_date(chain[0]) or why_not_of_node(chain[0], files.node)
+    except pem.MALFORMED as error:
+        fault = f"is malformed ({error}): have it made anew"
+    if fault:
         raise ValueError(f"the certificate in {files.cert} {fault}")
     authorities = pem.read_certificates(files.ca) if files.ca else []
     if authorities and all(map(pem.out_of_date, authorities)):
@@ -47,13 +61,13 @@ def load(files: TlsFiles) -> Credentials:
         if files.node:
             _shake_hands(dialling, listening)
     except ssl.SSLCertVerificationError as error:
-        raise ValueError(
-            f"the certificate in {files.cert} is from an unknown authority, or its chain is not valid "
-            f"({error.verify_message}): {files.ca} must hold the authority that has signed it"
-        ) from None
+        fault = _NOT_VERIFIED.get(error.verify_code, _UNKNOWN_AUTHORITY).format(ca=files.ca, why=error.verify_message)
+        raise ValueError(f"the certificate in {files.cert} {fault}") from None
     except OSError as error:
         raise ValueError(f"the certificate in {files.cert} can't be used for TLS: {error}") from None
-    return Credentials(chain, frozenset(authorities), listening, dialling)
+    issuers = [one for one in (*chain[1:], *authorities) if _has_signed(one, chain[0])]
+    expires = min(max(one.not_valid_after_utc for one in some) for some in (chain[:1], issuers, authorities) if some)
+    return Credentials(chain, frozenset(authorities), listening, dialling, expires)
 
 
 def why_not_of_node(certificate: x509.Certificate, name: str | None) -> str | None:
@@ -64,11 +78,17 @@ def why_not_of_node(certificate: x509.Certificate, name: str | None) -> str | No
         return None
     if not pem.may_serve(certificate, pem.AS_CLIENT):
         return "lacks the usage clientAuth, and nodes call each other: give one that has it as --peer-tls-cert"
-    common = certificate.subject.get_attributes_for_oid(x509.NameOID.COMMON_NAME)
-    names = dict.fromkeys([*(str(one.value).lower() for one in common), *pem.hosts_of(certificate)])
-    if name not in names:
+    if name not in (names := pem.names_of(certificate)):
         return f"has the wrong name: it must name the node {name:.64}, and names {', '.join(names) or 'nobody':.200}"
     return None
+
+
+def _has_signed(issuer: x509.Certificate, certificate: x509.Certificate) -> bool:
+    try:
+        certificate.verify_directly_issued_by(issuer)
+    except (ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm):
+        return False
+    return True
 
 
 def _context(context: ssl.SSLContext, own: bytes, trusted: bytes) -> ssl.SSLContext:

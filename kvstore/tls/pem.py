@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 import re
 import tempfile
+import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
@@ -23,6 +24,11 @@ from kvstore.settings.files import read_text, shown_path
 
 AS_SERVER, AS_CLIENT = ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH
 _BLOCK = re.compile(r"-----BEGIN ([A-Z0-9 ]+)-----.*?-----END \1-----", re.DOTALL)
+MALFORMED = (ValueError, x509.DuplicateExtension, x509.UnsupportedGeneralNameType)
+"""What a certificate raises when it is first asked for extensions that are."""
+
+# Public authorities in every system's bundle have such numbers, and who uses it can do nothing about that.
+warnings.filterwarnings("ignore", "Parsed a (negative )?serial number")
 
 
 def read_certificates(path: Path) -> list[x509.Certificate]:
@@ -31,6 +37,8 @@ def read_certificates(path: Path) -> list[x509.Certificate]:
     try:
         return [x509.load_pem_x509_certificate(block) for block in blocks]
     except (ValueError, x509.InvalidVersion):
+        if any(block.startswith(b"-----BEGIN TRUSTED") for block in blocks):
+            raise ValueError(f"{path} has OpenSSL's own form: `openssl x509 -in {path}` prints the usual one") from None
         raise ValueError(f"{path} holds a damaged certificate: copy it once more") from None
 
 
@@ -61,7 +69,7 @@ def _read_key(path: Path) -> PrivateKeyTypes:
 
 def _blocks(path: Path, kind: str) -> list[bytes]:
     try:
-        text = "\n".join(line.strip() for line in read_text(path).split("\n"))
+        text = "\n".join(line.strip() for line in _text_of(path).split("\n"))
     except OSError as error:
         raise ValueError(f"{shown_path(str(path))} can't be read ({error.strerror})") from None
     except ValueError:
@@ -73,6 +81,17 @@ def _blocks(path: Path, kind: str) -> list[bytes]:
         return wanted
     instead = f", but a {blocks[0][1].lower()}" if blocks else ""
     raise ValueError(f"{path} holds no {kind.lower()}{instead}: give a PEM file with -----BEGIN {kind}-----")
+
+
+def _text_of(path: Path) -> str:
+    """What stands between the blocks, such as a subject that Windows has written, may be in any encoding."""
+    try:
+        return read_text(path)
+    except ValueError:
+        text = path.read_text("ascii", "replace")
+        if "-----BEGIN" not in text:
+            raise
+        return text
 
 
 def certificates_pem(*certificates: x509.Certificate) -> bytes:
@@ -106,6 +125,14 @@ def hosts_of(certificate: x509.Certificate) -> list[str]:
         names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
         return [str(name.value).lower() for name in names if isinstance(name, x509.DNSName | x509.IPAddress)]
     return []
+
+
+def names_of(certificate: x509.Certificate) -> list[str]:
+    """Its common name, and its hosts."""
+    common = []
+    with suppress(ValueError):  # OpenSSL takes subjects that can't be parsed here
+        common = certificate.subject.get_attributes_for_oid(x509.NameOID.COMMON_NAME)
+    return list(dict.fromkeys([*(str(one.value).lower() for one in common), *hosts_of(certificate)]))
 
 
 def may_serve(certificate: x509.Certificate, usage: x509.ObjectIdentifier) -> bool:

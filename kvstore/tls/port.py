@@ -25,6 +25,7 @@ GRACE_LOOKS = 6
 """For so long a connection outlives its certificate: a node that has a new one calls anew meanwhile."""
 QUIET_S, LOG_LINES_MAX = 10.0, 20
 """In that time each host's failure of one kind is logged once, and so many in all."""
+OWN_EXPIRED = Failure(EXPIRED.label, "this node's own certificate has expired; renew it")
 log = structlog.get_logger()
 
 
@@ -54,13 +55,12 @@ class PortTls:
     @property
     def hosts(self) -> list[str]:
         """Those that its certificate is good for."""
-        return pem.hosts_of(self._credentials.chain[0])
+        return pem.names_of(self._credentials.chain[0])
 
     @property
     def expires(self) -> datetime:
-        """When its certificate does, or the last of its authorities if that is sooner."""
-        own = self._credentials.chain[0].not_valid_after_utc
-        return min(own, max((one.not_valid_after_utc for one in self._credentials.authorities), default=own))
+        """See Credentials."""
+        return self._credentials.expires
 
     # -- connections -------------------------------------------------------------------------------------------
 
@@ -125,8 +125,10 @@ class PortTls:
             if self._is_expired and not was_expired:
                 log.error("this node's certificate has expired, or its authority; replace the file",
                           port=self._port, file=str(self._files.cert))  # fmt: skip
+            # Peers that called under an earlier certificate would go on handing work to a node that can call nobody.
+            is_shut_out = self._files.node and now > self._credentials.chain[0].not_valid_after_utc
             for layer, shown in list(self._shown.items()):
-                failure = self._objection(shown, now)
+                failure = self._objection(shown, now) or (OWN_EXPIRED if is_shut_out else None)
                 shown.looks_overdue = shown.looks_overdue + 1 if failure else 0
                 if failure and shown.looks_overdue > GRACE_LOOKS:
                     layer.refuse(failure)

@@ -227,9 +227,11 @@ def test_a_bad_replacement_is_logged_and_a_good_one_taken_up(node: ClusterHarnes
     file.write_bytes(file.read_bytes()[:300])
     logged(node, "n1", "is cut off")
     assert metric(node, expiry) == before
-    renewed = authority.node("n1", ["db.example.org", "new.example.org"], days=7)
+    renewed = authority.node("n1", ["db.example.org", "*.new.example.org"], days=7)
     wait_until(lambda: metric(node, expiry) == int(renewed.expires.timestamp()), "the new certificate")
-    dial(node.http_address("n1"), node.tls, "new.example.org").close()
+    with dial(node.http_address("n1"), node.tls, "a.new.example.org") as connection:
+        for host, status in (("a.new.example.org", 200), ("b.a.new.example.org", 403)):
+            assert ask(connection, request("GET /livez", host=host))[0] == status
     assert node.log("n1").count("is cut off") <= 2  # once for each port
 
 

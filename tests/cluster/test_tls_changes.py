@@ -7,6 +7,7 @@ import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
+from datetime import UTC, datetime
 from itertools import count
 from pathlib import Path
 from typing import Any
@@ -15,7 +16,7 @@ import kvstore
 from kvstore.tls.authority import Authority
 from tests.cluster.cli_runner import Cli
 from tests.cluster.encrypted import Overheard, ask, dial, encrypt, logged, request, trusting
-from tests.cluster.harness import ClusterHarness
+from tests.cluster.harness import ClusterHarness, wait_until
 from tests.cluster.steady_load import PAUSE_S, TIMEOUT_S
 
 KEY, VALUE = "app/salaries", b"nobody else's business"
@@ -69,7 +70,7 @@ def test_from_plain_and_open_to_tls_and_tokens(tmp_path: Path) -> None:
             assert ask(connection, request(f"GET /v1/kv/{KEY}"))[0] == 401
 
 
-def test_from_one_authority_to_another(tmp_path: Path) -> None:
+def test_from_one_authority_to_another_and_to_a_certificate_that_expires(tmp_path: Path) -> None:
     old, new = Authority(tmp_path / "old"), Authority(tmp_path / "new")
     both, trusted, current = tmp_path / "both.pem", tmp_path / "trusted.pem", tmp_path / "current"
     both.write_bytes(old.cert.read_bytes() + new.cert.read_bytes())
@@ -101,3 +102,22 @@ def test_from_one_authority_to_another(tmp_path: Path) -> None:
             with suppress(ssl.SSLEOFError):
                 assert of_old.recv(1) == b""
         dial(cluster.http_address("n2"), trusting(new.cert, app)).close()
+        let_expire(cluster, new)
+
+
+def let_expire(cluster: ClusterHarness, authority: Authority) -> None:
+    """n2 has called n1 under its last certificate, and must not go on taking it for a node that works."""
+    lost, expired = "no connection to peer", "this node's own certificate has expired"
+    before, lives_s = cluster.log("n2").count(lost), (2**power for power in count(1))
+    ends = datetime.now(UTC)
+
+    def is_cut() -> bool:
+        nonlocal ends
+        said = cluster.log("n1")
+        is_taken = said.count(ends.replace(microsecond=0).isoformat()) == 2  # by both ports
+        if not is_taken and datetime.now(UTC) > ends:  # a busy machine may miss the certificate's short life
+            ends = authority.node("n1", days=next(lives_s) / 86_400).expires
+        return expired in said
+
+    wait_until(is_cut, "n1 to cut its links", 90)
+    logged(cluster, "n2", lost, before + 1)

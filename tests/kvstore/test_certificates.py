@@ -13,6 +13,8 @@ from cryptography.hazmat.primitives.serialization import BestAvailableEncryption
 from kvstore.config import load_config
 from kvstore.tls import pem
 from kvstore.tls.authority import Authority
+from kvstore.tls.credentials import load
+from kvstore.tls.files import TlsFiles
 from tests.cluster.cli_runner import Cli
 from tests.kvstore.test_config import GOOD, faults
 
@@ -29,6 +31,10 @@ def authority(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Authority:
 
 def pair(name: str) -> dict[str, str]:
     return {"tls_cert": f"{name}.pem", "tls_key": f"{name}-key.pem"}
+
+
+def openssl(command: str) -> None:
+    subprocess.run(["openssl", *command.split()], check=True, capture_output=True)
 
 
 def test_certs_run_again_renews_only_those_named(tmp_path: Path) -> None:
@@ -83,12 +89,29 @@ def test_key_and_chain_in_one_file_from_windows(authority: Authority, encoding: 
 
 @pytest.mark.skipif(not shutil.which("openssl"), reason="needs openssl")
 def test_a_common_name_alone_names_a_node(authority: Authority) -> None:
-    for command in (
-        "req -newkey rsa:2048 -nodes -keyout n1-key.pem -subj /CN=n1 -out n1.csr",
-        "x509 -req -in n1.csr -CA ca.pem -CAkey ca-key.pem -CAcreateserial -out n1.pem",
-    ):
-        subprocess.run(["openssl", *command.split()], check=True, capture_output=True)
+    openssl("req -newkey rsa:2048 -nodes -keyout n1-key.pem -subj /CN=n1 -out n1.csr")
+    openssl("x509 -req -in n1.csr -CA ca.pem -CAkey ca-key.pem -CAcreateserial -out n1.pem")
     load_config(GOOD | TLS, {})
+
+
+@pytest.mark.skipif(not shutil.which("openssl"), reason="needs openssl")
+def test_an_authority_in_between_signs_and_its_end_is_the_nodes(authority: Authority) -> None:
+    Path("own").mkdir()
+    Path("extensions").write_text("basicConstraints=critical,CA:TRUE\nsubjectKeyIdentifier=01:02:03")
+    sign = "x509 -req -in csr -CA ca.pem -CAkey ca-key.pem -CAcreateserial -extfile extensions"
+    make = "req -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes"
+    openssl(f"{make} -x509 -addext keyUsage=keyCertSign -keyout ca-key.pem -subj /CN=root -out ca.pem")
+    openssl(f"{make} -keyout own/ca-key.pem -subj /CN=between -out csr")
+    for days, file in ((400, "own/ca.pem"), (2, "brief.pem"), (-1, "old.pem")):
+        openssl(f"{sign} -days {days} -out {file}")
+    node = Authority(Path("own")).node("n1")
+    for name in ("brief", "old"):
+        comment = "subject=CN = Müller\n".encode("cp1252")
+        Path(f"{name}.pem").write_bytes(node.cert.read_bytes() + comment + Path(f"{name}.pem").read_bytes())
+
+    assert load(TlsFiles(Path("brief.pem"), node.key, authority.cert, "n1")).expires < datetime.now(UTC) + timedelta(3)
+    (fault,) = faults(**TLS | {"tls_cert": "old.pem", "tls_key": str(node.key)})
+    assert "an authority that has expired" in fault
 
 
 def test_addresses_that_others_reach_need_tls_and_authentication(authority: Authority) -> None:
