@@ -15,7 +15,7 @@ import msgspec
 from msgspec.structs import replace
 
 from kvstore.cluster.protocol.trace_messages import Cause, Span
-from kvstore.cluster.tracing.recorder import FORWARD, HERE, LONG_S, Wait
+from kvstore.cluster.tracing.recorder import FORWARD, HERE, LONG_S, Keys, Wait
 
 MOMENT_S = 0.005
 """What ends within so long may have ended in one turn of the loop, in any order."""
@@ -37,14 +37,14 @@ class Share(msgspec.Struct, frozen=True):
     ms: float
 
 
-def critical_path(waits: Sequence[Wait], key: bytes | None, from_s: float, to_s: float) -> set[Wait]:
-    """Those of a node's waits that its work on the key waited for in that time."""
-    own = sorted((wait for wait in waits if wait.is_for(key)), key=lambda wait: wait.ended_s)
-    if key is None:  # other requests' waits end all the time, and would hide a primary that was given up on
+def critical_path(waits: Sequence[Wait], keys: Keys, from_s: float, to_s: float) -> set[Wait]:
+    """Those of a node's waits that its work on these keys waited for in that time."""
+    own = sorted((wait for wait in waits if wait.is_for(keys)), key=lambda wait: wait.ended_s)
+    if keys is None:  # other requests' waits end all the time, and would hide a primary that was given up on
         unanswered = [wait for wait in own if wait.what == FORWARD and wait.ended_s > to_s]
         least_s = max(GIVEN_UP_S, MOST * (to_s - from_s))
         own = [wait for wait in unanswered if wait.within_s(from_s, to_s) > least_s] or own
-    others = [wait for wait in waits if wait.slot == HERE and not wait.is_for(key)]
+    others = [wait for wait in waits if wait.slot == HERE and not wait.is_for(keys)]
     path, ended, at_s = set(), list(own), to_s
     while at_s > from_s:
         while ended and (ended[-1].ended_s > at_s or ended[-1] in path):
@@ -54,7 +54,7 @@ def critical_path(waits: Sequence[Wait], key: bytes | None, from_s: float, to_s:
             path.update(_across(own, others, gap_from_s, at_s))
         if not ended:
             break
-        last = ended[-1] if key is not None else _likeliest(ended, from_s)
+        last = ended[-1] if keys is not None else _likeliest(ended, from_s)
         path.add(last)
         at_s = last.began_s
     return path

@@ -29,6 +29,9 @@ ANY_KEY = b"\xfe"
 _BETWEEN = b"\xff"
 """Neither is in any UTF-8."""
 
+Keys = frozenset[bytes] | None
+"""Those that a request is about, the cluster's own too; None where they are not known, and any may be."""
+
 
 def joined(keys: Iterable[bytes]) -> bytes:
     """As a Wait has them: one object, however many they are."""
@@ -65,18 +68,22 @@ class Wait(msgspec.Struct, eq=False, gc=False):
     replied_s: float | None = None
     """When the reply left, by the peer's clock; None without one."""
 
-    def is_for(self, key: bytes | None) -> bool:
-        """Whether it is about that key; None stands for all."""
-        return key is None or self.keys == ANY_KEY or (key in self.keys and key in self.keys.split(_BETWEEN))
+    def is_for(self, keys: Keys) -> bool:
+        """Whether it is about any of them."""
+        return keys is None or bool(self.among(keys))
+
+    def among(self, keys: frozenset[bytes]) -> frozenset[bytes]:
+        """Those that it is about."""
+        return keys if self.keys == ANY_KEY else keys.intersection(self.keys.split(_BETWEEN))
 
     def within_s(self, from_s: float, to_s: float) -> float:
         """How much of it lies in that time."""
         return max(0.0, min(self.ended_s, to_s) - max(self.began_s, from_s))
 
-    @property
-    def only_key(self) -> bytes | None:
-        """Its key, where it has just one."""
-        return None if self.keys in (b"", ANY_KEY) or _BETWEEN in self.keys else self.keys
+    def only_key(self, keys: Keys) -> bytes | None:
+        """The one of them that it is about, where it is just one."""
+        own = self.among(frozenset(self.keys.split(_BETWEEN)) - {b"", ANY_KEY} if keys is None else keys)
+        return min(own) if len(own) == 1 else None
 
 
 class Recorder:

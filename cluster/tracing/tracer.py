@@ -19,7 +19,7 @@ from kvstore.cluster.protocol.messages import INSPECTING_PROTOCOL, Respond
 from kvstore.cluster.protocol.trace_messages import BUDGET_S, Cause, Recount, Recounted, Span
 from kvstore.cluster.tasks import until
 from kvstore.cluster.tracing.blame import critical_path, cut, moved
-from kvstore.cluster.tracing.recorder import COMMIT, FORWARD, HERE, LONG_S, STALL, Recorder, Wait
+from kvstore.cluster.tracing.recorder import COMMIT, FORWARD, HERE, LONG_S, STALL, Keys, Recorder, Wait
 
 ASIDE_S = 1.0
 """How long a node that was not waited for has to tell its part."""
@@ -41,13 +41,15 @@ class Tracer:
         now_s = self._now_s()
         self._recorder.end(Wait(STALL, b"", now_s - for_s), now_s)
 
-    async def spans(self, key: bytes | None, from_s: float, to_s: float) -> tuple[Span, ...]:
-        """What a request that came to this node waited for in that time. key: None where it has several."""
+    async def spans(self, keys: Keys, from_s: float, to_s: float) -> tuple[Span, ...]:
+        """What a request that came to this node waited for in that time."""
         waits = [one for one in self._recorder.between(from_s, to_s) if one.what != FORWARD or one.began_s >= from_s]
-        if forward := next((one for one in waits if key and one.what == FORWARD and one.is_for(key)), None):
-            # What this node commits meanwhile, it commits as a replica: the primary tells of that.
-            waits = [one for one in waits if one.what != COMMIT or one.began_s > forward.ended_s]
-        return await self._spans(waits, key, from_s, to_s, BUDGET_S)
+        if keys is not None and (forwards := [one for one in waits if one.what == FORWARD and one.is_for(keys)]):
+            # Keys that it has forwarded, this node commits as a replica: their primary tells of that.
+            kept = keys.difference(*(one.among(keys) for one in forwards))
+            back_s = max(one.ended_s for one in forwards)
+            waits = [one for one in waits if one.what != COMMIT or one.began_s > back_s or one.is_for(kept)]
+        return await self._spans(waits, keys, from_s, to_s, BUDGET_S)
 
     async def answer(self, asked: Recount, respond: Respond, token: int) -> None:
         """Tells a peer this node's part."""
@@ -62,7 +64,9 @@ class Tracer:
             for wait in self._recorder.between(from_s, to_s)
             if wait.slot == HERE or (asked.as_primary and wait.what != FORWARD)
         ]
-        spans = await self._spans(waits, asked.key, from_s, to_s, asked.budget_s)
+        spans = await self._spans(
+            waits, None if asked.key is None else frozenset([asked.key]), from_s, to_s, asked.budget_s
+        )
         role = Cause.PRIMARY if asked.as_primary else Cause.REPLICA
         end_s = asked.replied_s or self._now_s()
         part = Span(f"as {role}", self._name(HERE), role, 1000 * from_s, 1000 * end_s, spans=spans)
@@ -74,11 +78,11 @@ class Tracer:
         return max(earliest_s, min(stalls, default=read_s))
 
     async def _spans(
-        self, waits: list[Wait], key: bytes | None, from_s: float, to_s: float, budget_s: float
+        self, waits: list[Wait], keys: Keys, from_s: float, to_s: float, budget_s: float
     ) -> tuple[Span, ...]:
         stalls = {wait for wait in waits if wait.what == STALL}
-        awaited = stalls | critical_path([wait for wait in waits if wait not in stalls], key, from_s, to_s)
-        aside = [wait for wait in waits if key and wait.began_s >= from_s and wait not in awaited and wait.is_for(key)]
+        awaited = stalls | critical_path([wait for wait in waits if wait not in stalls], keys, from_s, to_s)
+        aside = [one for one in waits if keys and one.began_s >= from_s and one not in awaited and one.is_for(keys)]
         longest_first = sorted(awaited, key=lambda wait: -wait.within_s(from_s, to_s))
         shown = sorted([*longest_first, *aside][:WAITS_MAX], key=lambda wait: wait.began_s)
 
@@ -86,13 +90,13 @@ class Tracer:
             time_s = budget_s if wait in awaited else min(budget_s, ASIDE_S)
             deadline_s = self._now_s() + time_s
             await until(lambda: wait.ended_s < inf, min(LATE_S, time_s / 2))
-            span = await self._span(wait, key, deadline_s - self._now_s())
+            span = await self._span(wait, keys, deadline_s - self._now_s())
             return replace(cut(span, 1000 * from_s), awaited=wait in awaited)
 
         return tuple(await asyncio.gather(*map(span_of, shown)))
 
-    async def _span(self, wait: Wait, key: bytes | None, budget_s: float) -> Span:
-        part = None if wait.slot == HERE else await self._part_of_peer(wait, key or wait.only_key, budget_s)
+    async def _span(self, wait: Wait, keys: Keys, budget_s: float) -> Span:
+        part = None if wait.slot == HERE else await self._part_of_peer(wait, wait.only_key(keys), budget_s)
         start_ms, end_ms = 1000 * wait.began_s, 1000 * min(wait.ended_s, self._now_s())
         node = self._name(wait.slot)
         if wait.slot == HERE:

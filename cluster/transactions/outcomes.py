@@ -30,6 +30,8 @@ class TransactionRequest(Struct, frozen=True):
     """Replicas that must have each key on disk: a majority at least."""
     timeout_s: float
     once: Once | None = None
+    registers: list[bytes] = []
+    """Where its attempts are decided; filled while it is carried out, for who asks where its time went."""
 
     @property
     def only_deletes(self) -> bool:

@@ -82,6 +82,7 @@ class Transactions:
         if request.once is None and len(request.edits) == 1 and request.edits[0][1].writes:
             return await self._edit(*request.edits[0], request.needed, deadline_s)
         member = Member(request, self._register_of(request), deadline_s)
+        request.registers.append(member.register)
         outcome = await self._gathering.join(member) if may_join(request, self._parts.topology().majority) else None
         return outcome or await self._alone(member)
 
@@ -123,6 +124,8 @@ class Transactions:
             return [await self._alone(members[0])]
         first = min(members, key=lambda member: member.deadline_s)
         terms = first._replace(register=self._register_of(replace(first.request, once=None)))
+        for member in members:
+            member.request.registers.append(terms.register)
         match await self._attempt(partial(Group, members), terms, in_order=False):
             case Ended(Applied(results), replicas):
                 return [Ended(Applied([result]), replicas) for result in results]

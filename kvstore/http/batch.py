@@ -14,6 +14,7 @@ from base64 import b64decode
 from collections import deque
 from collections.abc import Iterator, Sequence
 from functools import partial
+from itertools import chain
 from typing import Any, Literal
 
 import msgspec
@@ -437,6 +438,7 @@ async def post_batch(visit: Visit) -> Answer:
     service, choice = visit.service, visit.choice
     run = BatchRun(service, choice, visit.request_id, visit.caller)
     visit.deeds = run.deeds(operations)
+    visit.keys = chain(visit.keys, (key.encode() for one in operations if type(key := name_of(one).key) is str))
     results = await run.results(operations)
     told = receipt_of_batch(service.view, choice.level)
     if any("hinted" in result for result in results):

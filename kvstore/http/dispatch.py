@@ -418,8 +418,8 @@ class Visit:
     nobody's load."""
 
     __slots__ = ("_began_s", "_dispatcher", "_on_answer", "admission", "body", "body_bytes", "caller",
-                 "choice", "client", "deeds", "has_read_tokens", "has_waited", "head", "level", "name", "over_s",
-                 "parsed", "query", "request_id", "route", "session", "started_s")  # fmt: skip
+                 "choice", "client", "deeds", "has_read_tokens", "has_waited", "head", "keys", "level", "name",
+                 "over_s", "parsed", "query", "request_id", "route", "session", "started_s")  # fmt: skip
 
     name: Any
     """The key or name in the path; see Route.name_of."""
@@ -441,6 +441,8 @@ class Visit:
         """Whether the reading of the tokens succeeded for which it has waited."""
         self.deeds: Iterable[dict[str, object]] = ()
         """For the audit log: what its body asked for."""
+        self.keys: Iterable[bytes] = ()
+        """For its story: those that it works on beside what its head names. Read once it is over, if at all."""
         self._on_answer: Callable[[Answer], None] | None = on_answer
         self.route: Route | None = None
         """Once it was let in."""

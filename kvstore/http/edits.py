@@ -6,6 +6,7 @@ All are strong, and end in `transact`, as transactions do (txn.py).
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import chain
 from typing import Any
 
 from msgspec import Raw
@@ -97,6 +98,7 @@ async def transact(
         raise bad("idempotency", "only strong writes are remembered; send it without")
     choice = visit.choice = visit.choice.strengthened(visit.service.view.topology.majority)
     request = TransactionRequest(edits, choice.writes_needed, choice.timeout_s, once)
+    visit.keys = chain((key for key, _ in edits), request.registers)
     match await visit.service.backend.transact(request):
         case Ended(answer, replicas, is_replay):
             ended = Ended(answer, replicas[: request.needed], is_replay)  # so that each answer to it is the same

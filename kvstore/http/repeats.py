@@ -99,6 +99,7 @@ class _Memory:
     def __init__(self, visit: Visit, once: Once) -> None:
         self._visit, self._fingerprint, self._backend = visit, once.fingerprint, visit.service.backend
         self._key = REGISTER + b"answer/" + blake2b(once.name, digest_size=16).hexdigest().encode()
+        visit.keys = (self._key,)
         self._running = _Note(once.fingerprint, secrets.token_bytes(8))
         self._terms = Level.STRONG, visit.service.view.topology.majority, visit.choice.timeout_s
 

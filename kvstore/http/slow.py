@@ -17,15 +17,19 @@ import msgspec
 import structlog
 
 from kvstore.cluster.levels import Level
+from kvstore.cluster.locks.lock_state import lock_key
+from kvstore.cluster.locks.vote import vote_key
 from kvstore.cluster.protocol.trace_messages import Cause, Span
+from kvstore.cluster.snapshots.entries import RESTORE_KEY
 from kvstore.cluster.tracing.blame import moved, node_to_blame, shares_of
-from kvstore.cluster.tracing.recorder import FORWARD
+from kvstore.cluster.tracing.recorder import FORWARD, Keys
 from kvstore.cluster.tracing.tracer import Tracer
 from kvstore.config import ConfigError, NodeConfig
+from kvstore.errors import KvstoreError
 from kvstore.http.answers import PAGE, Answer
-from kvstore.http.conditions import IDEMPOTENCY_KEY, KV_FENCE
+from kvstore.http.conditions import fence_of
 from kvstore.http.dispatch import Client, Visit, shown_path
-from kvstore.paths import ELECTIONS, KEYS, LOCKS
+from kvstore.paths import COUNT, ELECTIONS, KEYS, LISTING, LOCKS, VOTES
 from kvstore.tracing.story import HEADER, Story, in_words
 
 if TYPE_CHECKING:
@@ -148,12 +152,11 @@ class Stories:
 
     async def _story(self, ended: _Ended) -> Story:
         (visit, status, from_s, to_s), head = ended, ended.visit.head
-        has_more_keys = IDEMPOTENCY_KEY in head.headers or KV_FENCE in head.headers  # its note, its lock
         began_s = min(to_s, visit.started_s + visit.at_door_s) if visit.at_door_s >= NOTICED_S else visit.started_s
         door = {"unread in the socket": (from_s, visit.started_s), "body or token awaited": (visit.started_s, began_s)}
         spans = (
             *(Span(what, self._node, Cause.DOOR, 1000 * a, 1000 * b) for what, (a, b) in door.items() if a < b),
-            *await self._tracer.spans(None if has_more_keys else _key_of(visit), began_s, to_s),
+            *await self._tracer.spans(_keys_of(visit), began_s, to_s),
         )
         whole = Span(head.method, self._node, _role(visit, spans), 1000 * from_s, 1000 * to_s, spans=spans)
         whole = moved(whole, -whole.start_ms)
@@ -196,6 +199,22 @@ def _log(visit: Visit, story: Story, left_out: int) -> None:
 def _key_of(visit: Visit) -> bytes | None:
     name = getattr(visit, "name", None)
     return name if isinstance(name, bytes) else None
+
+
+def _keys_of(visit: Visit) -> Keys:
+    """All that it has worked on, with the registers of its locks, its transactions and its Idempotency-Key."""
+    name, path, keys = getattr(visit, "name", None), visit.head.raw_path, set(visit.keys)
+    if path.startswith((LISTING, COUNT)) and name is None:
+        return None
+    if isinstance(name, str):
+        keys.add(vote_key(name) if path.startswith(VOTES) else lock_key(name))
+    elif name is not None:
+        keys.add(name)
+    with suppress(KvstoreError):
+        if fence := fence_of(visit.head.headers, Level.STRONG, is_read=False):
+            keys |= {lock_key(fence.lock), RESTORE_KEY}
+    visit.keys = keys  # they may have been made as they were read, and a request may be told of twice
+    return frozenset(keys) or None
 
 
 def _role(visit: Visit, spans: tuple[Span, ...]) -> Cause:

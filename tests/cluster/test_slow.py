@@ -146,6 +146,32 @@ def test_a_slow_replica_is_blamed_only_where_it_is_waited_for(cluster3: Links, c
     until_it_passes(write_past_a_held_disk)
 
 
+def test_a_story_of_several_steps_has_no_rows_of_other_requests(cluster3: Links, clients: Clients) -> None:
+    see_all(clients)
+    key, is_over = led_by(clients["n1"], "n2", uuid4().hex), threading.Event()
+
+    def read_beside() -> None:
+        with closing(Client(cluster3.http_address("n1"))) as client:
+            while not is_over.is_set():
+                client.get("another", r="all")
+
+    def trace_a_repeatable_write() -> None:
+        headers = {"KV-Trace": "true", "Idempotency-Key": uuid4().hex}
+        story = clients["n1"].call("PUT", f"/v1/kv/{key}", b"v", headers).json()["trace"]
+        rows.extend(row["what"] for row in story["span"]["spans"])
+        assert rows.count("forward from n1") >= 2  # to lock the key, and to unlock it
+
+    rows: list[str] = []
+    with ThreadPoolExecutor() as beside:
+        beside.submit(read_beside)
+        try:
+            for _ in range(3):
+                until_it_passes(trace_a_repeatable_write)
+        finally:
+            is_over.set()
+    assert "read from n1" not in rows
+
+
 def test_spans_join_the_trace_of_the_application(cluster3: Links, clients: Clients) -> None:
     see_all(clients)
     tracer = TracerProvider().get_tracer("shop")
