@@ -30,9 +30,9 @@ HEAD_START_S = 0.05
 GREETING_S = 5.0
 QUIET_S = 1.0
 """So long a watch may be silent before its member is asked whether it lives; it has as long to say so."""
-WALK_KEYS_MAX = 20_000
-"""A range of more keys is narrowed: see scan()."""
-SCANS_MAX = 256
+WALK_KEYS_MAX = 4_000
+"""A range of more keys is narrowed: see scan(). To walk so many costs etcd about as much as a request."""
+SCANS_MAX = 1_024
 """Whose widths are remembered."""
 
 
@@ -137,7 +137,7 @@ class Etcd:
         So a scan that goes on from another asks only for keys that share `depth` bytes with its first: more bytes
         while there are too many such keys, and fewer, in growing strides, when they run out.
         """
-        depth, stride = self._widths.pop(first, (0, 1))
+        depth, stride = self._widths.get(first, (0, 1))  # stays, for a repetition or a listing beside this one
         shared = first[:depth].rstrip(b"\xff")
         stop = min(end, shared[:-1] + bytes([shared[-1] + 1])) if shared else end
         how = {"limit": limit, "serializable": not is_strong, "revision": at, "keys_only": not with_values}
@@ -153,7 +153,9 @@ class Etcd:
         else:
             following, depth, stride = stop, max(0, depth - stride), 1 if cells else 2 * stride
         self._widths[following] = depth, stride
-        if len(self._widths) > SCANS_MAX:
+        if cells:  # a page that is full here goes on behind its last key
+            self._widths[cells[-1].key + b"\0"] = depth, stride
+        while len(self._widths) > SCANS_MAX:
             del self._widths[next(iter(self._widths))]
         return Found(cells, revision, following)
 

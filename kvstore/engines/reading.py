@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from collections.abc import Mapping, Sequence
 from functools import partial
@@ -13,6 +14,7 @@ from kvstore.engines import layout
 from kvstore.engines.calls import Call, each
 from kvstore.engines.engine import Cell, Engine, Found
 from kvstore.engines.layout import NOTE, RESERVED
+from kvstore.errors import OutcomeUnknown
 from kvstore.limits import BATCH_BYTES_MAX, LIST_LIMIT_MAX, VALUE_BYTES_MAX
 from kvstore.storage.ballot import version_text
 from kvstore.storage.record import Record
@@ -20,6 +22,8 @@ from kvstore.told import expires_in_s
 
 FIRST_SCAN_KEYS = BATCH_BYTES_MAX // VALUE_BYTES_MAX
 """Of a page, before anything is known of the size of its values."""
+SCAN_KEYS_MAX = 256
+"""Of any later scan with values: large ones may follow small ones, and the engine holds its whole answer in memory."""
 
 wall_ms = SystemClock().wall_ms
 log = logging.getLogger("kvstore.client")
@@ -57,6 +61,7 @@ class Listing:
         first, (ours, behind) = max(first, (after or b"") + b"\0"), layout.span(RESERVED)
         self._left = [(low, high) for low, high in ((first, min(end, ours)), (max(first, behind), end)) if low < high]
         """The spans still to be scanned, on both sides of the reserved one."""
+        self._scan_keys_max = SCAN_KEYS_MAX
 
     async def keys(self) -> tuple[list[str], str | None]:
         """The keys alone, and behind which the next page begins."""
@@ -67,22 +72,30 @@ class Listing:
         return keys, keys[-1] if self._left else None
 
     async def page(self, limit: int, with_values: bool) -> Page:
-        """Values are fetched either way, for their sizes."""
+        """Values are fetched either way, for their sizes. A page that has taken half of its time ends early."""
         entries: list[Entry] = []
-        fitting, size = FIRST_SCAN_KEYS, 1
+        call, fitting, size = self._call, FIRST_SCAN_KEYS, 1
         while self._left and (wanted := min(fitting, limit - len(entries))) > 0:
-            found, notes = await self._call.ask(self._scan_with_notes, wanted)
-            records, now_ms = await records_of(self._call, self._taken(found), notes), wall_ms()
+            found, notes = await call.ask(self._scan_with_notes, wanted)
+            records, now_ms = await records_of(call, self._taken(found), notes), wall_ms()
             entries += [_entry(key, record, with_values, now_ms) for key, record in records.items()]
             size += sum(len(record.value or b"") for record in records.values())
             fitting = (BATCH_BYTES_MAX - size) * len(entries) // size if entries else fitting
-        return Page(tuple(entries), entries[-1].key if self._left else None, self._call.receipt(self._level))
+            if entries and call.left_s < call.timeout_s / 2:
+                break
+        return Page(tuple(entries), entries[-1].key if self._left else None, call.receipt(self._level))
 
     async def _scan(self, limit: int, *, with_values: bool) -> Found:
         return await self._call.engine.scan(*self._left[0], limit, is_strong=self._is_strong, with_values=with_values)
 
     async def _scan_with_notes(self, limit: int) -> tuple[Found, dict[bytes, Cell]]:
-        found = await self._scan(limit, with_values=True)
+        limit = min(limit, self._scan_keys_max)
+        try:
+            found = await self._scan(limit, with_values=True)
+        except (asyncio.CancelledError, OutcomeUnknown):  # the answer may be too large to come in time
+            self._scan_keys_max = max(1, limit // FIRST_SCAN_KEYS)
+            raise
+        self._scan_keys_max = min(2 * self._scan_keys_max, SCAN_KEYS_MAX)
         if not found.cells:
             return found, {}
         first, end = NOTE + found.cells[0].key, NOTE + found.cells[-1].key + b"\0"

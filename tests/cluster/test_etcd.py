@@ -7,6 +7,7 @@ import json
 import re
 from base64 import b64decode, b64encode
 from collections.abc import AsyncIterator, Iterator
+from math import inf
 from pathlib import Path
 from typing import Any
 from unittest.mock import ANY
@@ -20,6 +21,7 @@ from kvstore import Client, Incr, Put
 from kvstore.client.credentials import NOBODY
 from kvstore.client.stores import store_at
 from kvstore.engines.address import engine_at
+from kvstore.engines.etcd import Etcd
 from kvstore.tls.authority import Authority
 from tests.cluster.etcd import EtcdCluster
 from tests.cluster.harness import wait_until
@@ -140,6 +142,24 @@ def test_a_listing_that_narrows_its_range_misses_nothing(db: Client, monkeypatch
     assert [(one.key, one.content_type) for one in db.list(values=True)] == [(key, "a/b") for key in keys]
 
 
+@pytest.mark.usefixtures("patient")
+def test_a_listing_stays_narrow_where_pages_end_with_its_ranges(db: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    db.batch([Put(f"k{number:09b}", "") for number in range(512)])
+    walked, call = [], Etcd._call
+
+    async def counting(*arguments: Any, **named: Any) -> Any:
+        answer = await call(*arguments, **named)
+        walked.append(int(answer.get("count", 0)))
+        return answer
+
+    monkeypatch.setattr("kvstore.engines.etcd.WALK_KEYS_MAX", 16)
+    monkeypatch.setattr(Etcd, "_call", counting)
+    after = None
+    while page := [*db.list(after=after, limit=4)]:
+        after = page[-1].key
+    assert (after, sum(walked) < 5_000) == ("k111111111", True)  # 10,000 where it begins anew after each range
+
+
 def test_a_watch_goes_on_within_a_transaction_and_reads_anew_after_compaction(etcd: EtcdCluster, db: Client) -> None:
     with db.watch() as watch:
         db.txn([Put("a", ""), Put("b", "")])
@@ -182,13 +202,17 @@ def test_without_a_majority_weak_reads_go_on_and_writes_are_refused(etcd: EtcdCl
 
 
 class Lossy:
-    """A proxy that hangs up on the next commit: after it has passed it on, or keeping it for later."""
+    """A proxy that hangs up on the next commit: after it has passed it on, or keeping it for later.
+
+    And on answers that are too large.
+    """
 
     def __init__(self, target: str) -> None:
         self.address, self._target = "", target
         self.loses = self.keeps = self.goes_down = False
         self.lost = b""
         self.meanwhile: Any = lambda: None
+        self.answer_bytes_max = inf
 
     async def send(self, body: bytes, method: str = "POST", path: str = "/v3/kv/txn") -> web.Response:
         async with ClientSession() as http, http.request(method, self._target + path, data=body) as answer:
@@ -202,7 +226,9 @@ class Lossy:
                 await self.send(body)
             await asyncio.to_thread(self.meanwhile)
         elif not (self.lost and self.goes_down):
-            return await self.send(body, request.method, request.path)
+            answer = await self.send(body, request.method, request.path)
+            if (answer.content_length or 0) <= self.answer_bytes_max:
+                return answer
         request.protocol.force_close()
         return web.Response()
 
@@ -226,6 +252,13 @@ async def test_a_lost_answer_is_found_out(lossy: Lossy) -> None:
         lossy.loses = True
         async with client.lock("l", wait=0):
             assert await client.incr("n") == 2
+
+
+async def test_a_listing_asks_for_less_where_its_answer_does_not_arrive(lossy: Lossy) -> None:
+    sizes, lossy.answer_bytes_max = [1] * 20 + [1000] * 60, 30_000
+    async with kvstore.connect(lossy.address, timeout=30) as client:
+        await client.batch([Put(f"{number:02}", bytes(size)) for number, size in enumerate(sizes)])
+        assert [entry.size async for entry in client.list()] == sizes
 
 
 async def test_a_write_that_was_called_not_applied_is_not_applied_later(lossy: Lossy, db: Client) -> None:
