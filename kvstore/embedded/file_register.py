@@ -216,6 +216,7 @@ class Attempts:
             await asyncio.wait([ended], timeout=max(timeout_s, 0))
         except asyncio.CancelledError:
             future.cancel()  # does nothing to what has begun
+            ended.cancel()  # or asyncio logs the error that nobody waits for
             raise
         if not ended.done() and future.cancel():
             raise FileBusy("other calls of this process were not done with the file in time; nothing was begun")

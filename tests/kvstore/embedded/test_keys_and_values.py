@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import os
 import sqlite3
 import threading
+import time
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -119,6 +122,24 @@ async def test_a_cancelled_write_is_whole_or_not_there(db: AsyncClient) -> None:
             await writing
         await db.put("after", "1")
     assert {entry.size async for entry in db.list()} == {1}
+
+
+async def test_a_cancelled_call_on_a_busy_file_logs_nothing(
+    db: AsyncClient, path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    gc.collect()
+    caplog.clear()
+    with closing(sqlite3.connect(path)) as other:
+        other.execute("BEGIN EXCLUSIVE")
+        for _ in range(20):
+            writing = asyncio.ensure_future(db.put("a", "1"))
+            await asyncio.sleep(0)
+            time.sleep(0.002)  # noqa: ASYNC251 - the file's thread finds it busy before the loop hears of that
+            writing.cancel()
+            await asyncio.wait([writing])
+    await db.put("after", "1")
+    gc.collect()
+    assert not caplog.records
 
 
 def test_a_strangers_file_is_refused_with_words(path: Path) -> None:
