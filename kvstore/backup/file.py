@@ -135,6 +135,7 @@ class Writer:
         self._entries: list[Entry] = []
         self._file.write(MAGIC)
         self._write(head)
+        self._file.flush()  # an empty one would never be cleared away
 
     def __enter__(self) -> Writer:
         return self
