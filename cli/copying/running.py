@@ -25,7 +25,7 @@ from kvstore.copying.copier import Copier, check
 from kvstore.copying.follower import Follower
 from kvstore.copying.ledger import Ledger
 from kvstore.copying.report import Report
-from kvstore.copying.side import REFUSALS, Side
+from kvstore.copying.side import NO_PROBE, Side
 from kvstore.errors import KvstoreError, NotAllowed
 
 COMPLETE = "the copy is complete"
@@ -117,7 +117,7 @@ class Job:
 
     async def _into_store(self, source: Side | Saved, target: Side) -> None:
         if isinstance(source, Side) and self.source.kind == self.target.kind != "file":
-            with suppress(*REFUSALS):  # of the probe; the keys will tell whether they are refused, too
+            with suppress(*NO_PROBE):  # the keys will tell whether they are refused, too
                 if await source.is_same_as(target):
                     raise click.UsageError(THE_SAME)
         self._report.say(WHAT_TRAVELS)

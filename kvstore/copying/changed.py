@@ -13,7 +13,7 @@ from math import inf
 
 from kvstore.client.events import News
 from kvstore.cluster.tasks import Tasks, until
-from kvstore.copying.side import MAY_PASS, PAUSE_S, REFUSALS, Side, is_probe
+from kvstore.copying.side import MAY_PASS, NO_PROBE, PAUSE_S, Side, is_probe
 from kvstore.errors import ReadTimedOut
 
 BYTES_MAX, KEY_BYTES = 128 << 20, 100
@@ -69,7 +69,7 @@ class Changed:
         try:
             async with self._source.probe() as key:
                 await self._until(lambda: key in self._probes)
-        except REFUSALS:
+        except NO_PROBE:
             self.has_gap = True
 
     async def _until(self, is_true: Callable[[], bool]) -> None:

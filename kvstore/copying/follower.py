@@ -57,6 +57,8 @@ class Follower:
         behind_s = monotonic() - began_s
         if not self.has_caught_up and behind_s < CLOSE_S and not self._changed.has_gap:
             self.has_caught_up = True
+            if kept := report.kept.count:  # now, for after the switch it is too late to copy again
+                report.say(f"{kept:,} keys that only the target has are left alone; --delete removes them")
             but = f", but for {len(report.refused):,} refused keys" if report.refused else ""
             report.say(f"caught up{but}; following. To switch: stop the writers, then press Ctrl-C or send SIGTERM")
         report.show(f"following: {report.written:,} written, {report.deleted:,} deleted", 0, None)

@@ -7,6 +7,7 @@ has eight bytes of a hash of each key with its value, noted before that is writt
 from __future__ import annotations
 
 import os
+from collections import defaultdict
 from collections.abc import Iterable
 from hashlib import sha256
 from pathlib import Path
@@ -26,6 +27,9 @@ class Ledger:
         self._path = _folder() / sha256(ascii(names).encode()).hexdigest()[:32] if names else None
         self._file: IO[bytes] = self._path.open("a+b") if self._path else TemporaryFile("a+b")  # noqa: SIM115
         self._file.truncate(self._file.tell() // MARK_BYTES * MARK_BYTES)  # a full disk may have cut the last
+        self._marks: defaultdict[bytes, bytearray] = defaultdict(bytearray)
+        """By their first two bytes. Read only when somebody asks, and each once."""
+        self._read_bytes = 0
 
     def note(self, items: Iterable[Item]) -> None:
         """They are of the source."""
@@ -34,12 +38,13 @@ class Ledger:
 
     def among(self, items: Iterable[Item]) -> set[str]:
         """The keys of those that were noted."""
-        keys = {memoryview(_mark(item)).cast("q")[0]: item.key for item in items}
-        noted: set[int] = set()
-        self._file.seek(0)
-        while len(noted) < len(keys) and (marks := self._file.read(READ_BYTES)):
-            noted |= keys.keys() & memoryview(marks).cast("q")
-        return {keys[mark] for mark in noted}
+        keys = {_mark(item): item.key for item in items}
+        self._file.seek(self._read_bytes)
+        while keys and (marks := self._file.read(READ_BYTES)):
+            self._read_bytes += len(marks)
+            for begin in range(0, len(marks), MARK_BYTES):
+                self._marks[marks[begin : begin + 2]] += marks[begin : begin + MARK_BYTES]
+        return {key for mark, key in keys.items() if mark in self._marks[mark[:2]]}
 
     def forget(self) -> None:
         """The copy is complete: from now on all that the target has is its own."""

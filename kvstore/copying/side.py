@@ -26,6 +26,7 @@ from kvstore.limits import LIST_LIMIT_MAX, TTL_S_MIN
 TRY_S, PAUSE_S = 20.0, 0.2
 MAY_PASS = (errors.Unavailable, errors.NoNodeReachable, errors.OutcomeUnknown, errors.ReadFailed)
 REFUSALS = (errors.BadRequest, errors.NotAllowed)
+NO_PROBE = (*REFUSALS, errors.DiskFull)
 PROBE, PROBE_TTL_S = ".kvstore-copy-", 60
 GLANCE_KEYS = 100
 EXPIRING_MAX = 200
@@ -59,13 +60,13 @@ class Side:
 
     @asynccontextmanager
     async def probe(self) -> AsyncIterator[str]:
-        """A key of its own that is there meanwhile, and is never copied."""
+        """A key of its own that is there meanwhile, and is never copied. It does not wait for room."""
         key = self.prefix + PROBE + secrets.token_hex(8)
-        await self._patiently(partial(self.store.write, Put(key, b"", ttl=PROBE_TTL_S), self._terms))
+        await self._patiently(partial(self.store.write, Put(key, b"", ttl=PROBE_TTL_S), self._terms), NO_PROBE)
         try:
             yield key
         finally:
-            await self._patiently(partial(self.store.write, Delete(key), self._terms))
+            await self._patiently(partial(self.store.write, Delete(key), self._terms), NO_PROBE)
 
     async def count(self) -> int:
         """About how many keys it has: a strong count would cost as much as a pass."""
@@ -162,13 +163,13 @@ class Side:
                 raise
         return await self._sent(operations[:half]) + await self._sent(operations[half:])
 
-    async def _patiently(self, attempt: Callable[[], Awaitable[T]]) -> T:
+    async def _patiently(self, attempt: Callable[[], Awaitable[T]], final: tuple[type[Exception], ...] = ()) -> T:
         deadline_s = monotonic() + self.patience_s
         while True:
             try:
                 return await attempt()
             except MAY_PASS as error:
-                if monotonic() > deadline_s or error.code == "damaged":
+                if monotonic() > deadline_s or error.code == "damaged" or isinstance(error, final):
                     raise
                 self._on_trouble(error)
             await asyncio.sleep(PAUSE_S)

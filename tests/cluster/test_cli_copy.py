@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import itertools
 import os
 import signal
 import sqlite3
 import subprocess
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 
 import pytest
@@ -159,6 +160,19 @@ def test_what_a_follower_has_not_heard_of_arrives(cli: Cli, files: tuple[str, st
         write(old, Delete("deleted"), *(Put(str(number % 300), str(number)) for number in range(changes)))
         assert ("comparing every key" in finish(copy)) == (changes > KEPT)
     assert held(new) == held(old)
+
+
+def test_a_move_away_from_a_full_etcd_ends(cli: Cli, files: tuple[str, str], tmp_path: Path) -> None:
+    with EtcdCluster(tmp_path / "etcd", 1, ["--quota-backend-bytes=300000"]) as full:
+        with following(cli, full.address, files[1]) as copy:
+            with (
+                kvstore.connect(full.address, timeout=60) as client,
+                suppress(kvstore.DiskFull, kvstore.OutcomeUnknown),
+            ):
+                for number in itertools.count():
+                    client.put(str(number), bytes(100_000))
+            assert "comparing every key" in finish(copy)
+        assert held(files[1]) == held(full.address) != {}
 
 
 def test_a_move_to_etcd_and_back_outlasts_a_death_on_each_side(
