@@ -35,11 +35,16 @@ class Attempt(Struct, frozen=True, array_like=True):
     register: bytes
     """The key at which it is decided: the same for all attempts of a request, and of its repetitions."""
     number: int
-    """Drawn by chance."""
+    """Drawn by chance, but for its last bit."""
     slot: int
     """Of its coordinator."""
     began_ms: int
     """By that one's ballots."""
+
+    @property
+    def has_precedence(self) -> bool:
+        """Whether it waits for all of its keys at once (transactions/precedence.py). Only speed rests on it."""
+        return bool(self.number & 1)
 
 
 class Intent(Struct, frozen=True, array_like=True):

@@ -9,7 +9,8 @@ Why confirm: plain and weak writes don't ask what is there, so they can go over 
 intents stood at one moment, that is when the transaction happens; what goes over one later comes after it, whichever
 way it is decided. All that depends on a value waits for the intent's end (coordination/writing/lines.py).
 
-Nobody waits in a circle: who asks for all keys at once waits for none, and who waits takes them in byte order.
+Nobody waits in a circle: who asks for all keys at once waits for none, and who waits takes them in byte order. The one
+exception is an attempt with precedence, for which nobody waits who holds a key (precedence.py).
 
 A request that may be repeated is a transaction whose register is named after it. Of its attempts one gives the verdict.
 """
@@ -71,9 +72,9 @@ class Transaction:
         return Ended(answer, self._replicas) if isinstance(answer, Applied | Failed) else answer
 
     async def _lock_all(self, in_order: bool) -> Failed | Unavailable | Overloaded | None:
-        keys, now_ms = sorted(self._places), self._request.edits[0][1].now_ms
+        keys, now_ms, is_ahead = sorted(self._places), self._request.edits[0][1].now_ms, self.attempt.has_precedence
         for some in [[key] for key in keys] if in_order else [keys]:
-            waits, holds = len(some) == 1, bool(self.intents)
+            waits, holds = len(some) == 1 or is_ahead, bool(self.intents) or is_ahead
             locks = [(key, Lock(self.attempt, self._edits(key), waits, holds, now_ms)) for key in some]
             obstacles = [one for one in map(self._locked, some, await self._propose(locks)) if one is not None]
             if obstacles:

@@ -26,6 +26,7 @@ from kvstore.cluster.protocol.intents import (
     TransactionStep,
     Unlock,
     decision_of,
+    intent_of,
 )
 from kvstore.cluster.protocol.messages import (
     EDITING_PROTOCOL,
@@ -44,6 +45,7 @@ from kvstore.cluster.tasks import settle, until
 from kvstore.cluster.transactions import transaction
 from kvstore.cluster.transactions.groups import Gathering, Group, Member, may_join
 from kvstore.cluster.transactions.outcomes import Ended, NotYetSupported, TransactionOutcome, TransactionRequest
+from kvstore.cluster.transactions.precedence import PRECEDENCE, Way, Ways
 from kvstore.storage.keyspace import partition_of
 from kvstore.storage.record import is_intent
 
@@ -66,6 +68,7 @@ class Transactions:
         self._running: set[int] = set()
         self._to_close: list[tuple[bytes, TransactionStep]] = []
         self._gathering = Gathering(parts.tasks, self._together)
+        self._ways = Ways()
         self.resolved = 0
         """Intents that this node has ended in their coordinators' place."""
         lines.look_after = self._look_after
@@ -126,7 +129,7 @@ class Transactions:
         terms = first._replace(register=self._register_of(replace(first.request, once=None)))
         for member in members:
             member.request.registers.append(terms.register)
-        match await self._attempt(partial(Group, members), terms, in_order=False):
+        match await self._attempt(partial(Group, members), terms, Way.AT_ONCE):
             case Ended(Applied(results), replicas):
                 return [Ended(Applied([result]), replicas) for result in results]
             case Unknown() as unknown:
@@ -134,32 +137,50 @@ class Transactions:
         return [None] * len(members)
 
     async def _alone(self, member: Member) -> TransactionOutcome:
-        in_order = False
+        request, failures = member.request, 0
+        keys = {key for key, _ in request.edits}
         while self._now_s() < _locked_by_s(member):
-            outcome = await self._attempt(partial(transaction.Transaction, member.request), member, in_order=in_order)
+            way = self._ways.of(keys, failures)
+            if way is Way.WITH_PRECEDENCE and self._why_unavailable(request, PRECEDENCE) is not None:
+                way = Way.IN_ORDER
+            outcome = await self._attempt(partial(transaction.Transaction, request), member, way)
             if outcome != BUSY:
                 return outcome
-            if in_order:
+            if way is not Way.AT_ONCE:
                 await asyncio.sleep(PAUSE_S * self._context.random.random())
-            in_order = True
+            failures += 1
         return BUSY
 
     async def _attempt(
-        self, make: Callable[[Attempt, transaction.Propose], transaction.Transaction], terms: Member, *, in_order: bool
+        self, make: Callable[[Attempt, transaction.Propose], transaction.Transaction], terms: Member, way: Way
     ) -> TransactionOutcome:
         (request, register, deadline_s), context = terms, self._context
         if (unavailable := self._why_unavailable(request, register)) is not None:
             return unavailable
-        attempt = Attempt(register, context.random.getrandbits(63), self._parts.slot, context.ballots.latest_ms())
+        number = context.random.getrandbits(63) & ~1 | (way is Way.WITH_PRECEDENCE)
+        attempt = Attempt(register, number, self._parts.slot, context.ballots.latest_ms())
         propose = partial(self._propose, deadline_s=deadline_s, locked_by_s=_locked_by_s(terms), needed=request.needed)
         one = make(attempt, propose)
         self._running.add(attempt.number)
         try:
-            return await one.run(in_order=in_order)
+            if attempt.has_precedence:
+                with self._ways.contested({key for key, _ in request.edits}):
+                    return await self._with_precedence(one, _locked_by_s(terms))
+            return await one.run(in_order=way is Way.IN_ORDER)
         finally:
             self._running.discard(attempt.number)
             if one.may_close:
                 self._close(attempt)
+
+    async def _with_precedence(self, one: transaction.Transaction, by_s: float) -> TransactionOutcome:
+        """Waits for it until then. It is locked like a key, so it is taken from a coordinator that dies like one."""
+        outcome = await self._submit(PRECEDENCE, Lock(one.attempt, (), waits=True), 0, by_s)
+        if isinstance(outcome, Overloaded):
+            return outcome
+        intent = intent_of(outcome.record) if isinstance(outcome, Settled) else None
+        ended = await one.run(in_order=False) if intent is not None and intent.attempt == one.attempt else BUSY
+        self._submit(PRECEDENCE, Unlock(one.attempt), 0, self._now_s() + RESOLVE_S)
+        return ended
 
     def _register_of(self, request: TransactionRequest) -> bytes:
         """In the partition of its first key where it may be: then both have the same primary, and fail together."""
@@ -231,7 +252,7 @@ class Transactions:
             if (not is_overdue and await self._is_running(attempt)) or line.holder != attempt:
                 line.looked_after(attempt, is_over=False)
                 return
-            line.turn_away(attempt.slot)
+            line.turn_away(lambda lock: lock.attempt.slot == attempt.slot)  # each would hold the key in vain
             propose = partial(self._propose, deadline_s=self._now_s() + RESOLVE_S)
             is_resolved = await transaction.resolve(attempt, line.key, propose)
             self.resolved += is_resolved

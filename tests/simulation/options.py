@@ -109,6 +109,8 @@ class Options:
     """Raises floors every second or so, to a few seconds ago: their safety must not rest on time."""
     sweep_every_s: float = 600.0
     """How often a node looks for decisions that were left open."""
+    in_order_keys_max: int = 12
+    """A transaction with more asks for precedence."""
 
     # members
     operators: int = 0
@@ -151,6 +153,7 @@ def draw(seed: int) -> Options:
         repeated=random.choice((0.0, 0.3, 0.8)),
         sweep_every_s=random.choice((2.0, 10.0)),
         backups=random.choice((0.0, 0.1)),
+        in_order_keys_max=random.choice((1, 3, 12)),
         move_bytes_per_s=options.move_bytes_per_s * 40,  # each decision is a row
     )
 

@@ -9,7 +9,9 @@ from functools import partial
 import pytest
 
 from kvstore.cluster.protocol import intents
+from kvstore.cluster.protocol.edits import Add, Edit
 from kvstore.cluster.transactions import transactions
+from kvstore.cluster.transactions.outcomes import Ended, TransactionRequest
 from tests.simulation.coordinators import END_S, FATES, QUIET, STEPS, block_nobody, fail
 from tests.simulation.ledger import LOGS
 from tests.simulation.transactors import Transactor
@@ -24,6 +26,29 @@ def test_a_coordinator_that_fails_at_any_step_blocks_nobody_for_long(fate: str) 
 @pytest.mark.parametrize("fate", FATES)
 def test_nor_do_its_transactions_that_stand_in_line(fate: str) -> None:
     run_seed(0, QUIET, script=partial(block_nobody, fate=fate, steps=range(150, 153), transfers=30))
+
+
+@pytest.mark.parametrize("fate", FATES)
+def test_nor_does_one_that_has_precedence_or_waits_for_it(fate: str) -> None:
+    options = replace(QUIET, in_order_keys_max=1)
+    run_seed(0, options, script=partial(block_nobody, fate=fate, steps=range(150, 162, 3), transfers=30))
+
+
+def test_wide_and_narrow_transactions_at_the_same_keys_all_get_through() -> None:
+    keys, add = [b"wide/%d" % number for number in range(60)], Edit(Add("1"))
+
+    async def script(world: World) -> None:
+        async def add_to(client: Transactor, width: int) -> None:
+            for _ in range(3):
+                request = TransactionRequest([(key, add) for key in client.random.sample(keys, width)], 2, 5.0)
+                ended = await client.ask(client.node(), lambda node, one=request: node.transactions.carry_out(one), 5.0)
+                assert isinstance(ended, Ended), (width, ended)
+
+        widths = [50] * 10 + [2] * 5
+        await world.until(lambda: not world.what_members_do(), END_S, "all are fit")
+        await asyncio.gather(*(add_to(Transactor(world, f"t{n}", n), width) for n, width in enumerate(widths)))
+
+    run_seed(0, replace(QUIET, delay_s=0.002, commit_s=0.01), script=script)
 
 
 def test_a_key_that_too_many_want_serves_as_many_as_ever() -> None:

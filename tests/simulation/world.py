@@ -30,6 +30,7 @@ from kvstore.cluster.membership.fitness import Bar
 from kvstore.cluster.membership.topology import Topology, form
 from kvstore.cluster.protocol.intents import DECISION_TYPE, Applied, decision_of, intent_of
 from kvstore.cluster.protocol.messages import Accept, AcceptMany, Request, UnderEpoch
+from kvstore.cluster.transactions import precedence
 from kvstore.storage.ballot import NONE
 from kvstore.storage.engine import Batch
 from kvstore.storage.keyspace import partition_of
@@ -411,6 +412,7 @@ def run_seed(seed: int, options: Options | None = None, *, tells: bool = False, 
         stack.enter_context(patch("kvstore.cluster.moving.pace.STEP_ROWS", 2))  # so that few keys are many steps
         stack.enter_context(patch("kvstore.cluster.moving.stream.LISTED_PER_STEP", 1))
         stack.enter_context(patch("kvstore.cluster.transactions.transactions.SWEEP_EVERY_S", options.sweep_every_s))
+        stack.enter_context(patch.object(precedence, "IN_ORDER_KEYS_MAX", options.in_order_keys_max))
         if options.hasty_floors:
             stack.enter_context(patch("kvstore.cluster.repair.floors.raising.PASS_S", 1.0))
             stack.enter_context(patch("kvstore.cluster.repair.floors.raising.ASK_OTHERS_EVERY", 3))

@@ -1,7 +1,8 @@
 """Lines: at a key that a transaction holds, other changes wait for the end of its intent, in the order they came.
 
 Only speed and fairness rest on this: to an intent no change applies that depends on the value. Plain puts wait as well,
-or no transaction would get through at a key that is written all the time.
+or no transaction would get through at a key that is written all the time. Who holds other keys does not wait for an
+attempt with precedence, which may be waiting for those.
 """
 
 from __future__ import annotations
@@ -56,11 +57,13 @@ class Line(Watched):
         hopeless = takewhile(lambda write: write[0].deadline_s < until_s and _is_first_lock(write), self.waiting)
         self.waiting.rotate(-len(list(hopeless)))
 
-    def turn_away(self, slot: int) -> None:
-        """That coordinator seems gone: each of its locks would hold the key in vain. If it lives, it asks again."""
-        its = [write for write in self.waiting if _is_lock_of(write, slot)]
-        self.waiting = deque(write for write in self.waiting if not _is_lock_of(write, slot))
-        for write in its:
+    def turn_away(self, is_in_vain: Callable[[Lock], bool]) -> None:
+        """These locks wait no longer; their coordinators try anew."""
+        waiting, self.waiting, turned = self.waiting, deque(), []
+        for write in waiting:
+            is_turned = isinstance(change := _change_of(write), Lock) and is_in_vain(change)
+            (turned if is_turned else self.waiting).append(write)
+        for write in turned:
             tell(write, BUSY)
 
     def looked_after(self, holder: Attempt, *, is_over: bool) -> None:
@@ -95,6 +98,8 @@ class Lines:
         if line.holder != intent.attempt:
             line.holder, line.since_s = intent.attempt, self.context.clock.monotonic_s()
             line.patience_s = line.since_s + (PATIENCE_S if is_new else 0)
+            if intent.attempt.has_precedence:
+                line.turn_away(lambda lock: lock.holds_others)
 
     def take(self, write: Write) -> bool:
         """Whether its key is held by another; then it waits here, or is told why not."""
@@ -107,6 +112,8 @@ class Lines:
             case Unlock() | Settle(renew=True) | Lock(attempt=line.holder):
                 return False
             case Lock(waits=False):
+                tell(write, BUSY)
+            case Lock(holds_others=True) if line.holder.has_precedence:
                 tell(write, BUSY)
             case _ if len(line.waiting) >= QUEUE_MAX:
                 tell(write, Overloaded(RETRY_AFTER_S))
@@ -135,10 +142,6 @@ class Lines:
 
 def _change_of(write: Write) -> object:
     return write[0].changes[write[1]][1]
-
-
-def _is_lock_of(write: Write, slot: int) -> bool:
-    return isinstance(change := _change_of(write), Lock) and change.attempt.slot == slot
 
 
 def _is_first_lock(write: Write) -> bool:
