@@ -19,6 +19,9 @@ TOKENS, WHOAMI = "/v1/tokens", "/v1/whoami"
 SNAPSHOTS, RESTORE = "/v1/snapshots", "/v1/restore"
 LIVE = "/livez"
 EVENT_STREAM = "text/event-stream"
+RANDOM_KEY = "kv-auto-"
+"""What an idempotency key begins with that a client library has drawn. A node remembers such a key beside what it
+writes, and others apart: so it has to know one again when a caller repeats the request with it."""
 
 
 def key_path(key: str | bytes) -> str:

@@ -30,6 +30,7 @@ from kvstore.http.answers import REPLAYED, Answer, Problem, problem_of
 from kvstore.http.backend import outcome_of
 from kvstore.http.conditions import IDEMPOTENCY_KEY, IF_ABSENT
 from kvstore.http.dispatch import Visit
+from kvstore.paths import RANDOM_KEY
 
 ASK_AGAIN = "It may be applied, now or later: send the same again, with the same Idempotency-Key, to find out."
 LOOK_S, INSIST_S = 0.05, 0.25
@@ -52,7 +53,7 @@ def once_of(visit: Visit, asked: object) -> Once | None:
         return None
     if len(keys) != 1 or not _KEY.fullmatch(key := keys[0].strip('"')):
         raise bad(IDEMPOTENCY_KEY, "give one, of 1 to 255 ASCII characters, such as a UUID")
-    is_unique = visit.choice.idempotency == "auto"
+    is_unique = visit.choice.idempotency == "auto" or key.startswith(RANDOM_KEY)
     # By the token as it is sent, not by its name: nodes that don't ask for tokens yet must come to the same.
     name = msgpack.encode((key, secret_in(visit.head.headers.get("Authorization", ""))))
     return Once(name, blake2b(msgpack.encode(asked), digest_size=16).digest(), is_unique)

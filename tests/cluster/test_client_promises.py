@@ -2,10 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import math
+from collections.abc import AsyncIterator, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import asynccontextmanager
 
+import aiohttp
 import pytest
+from aiohttp import web
+from aiohttp.test_utils import RawTestServer
+from yarl import URL
 
 import kvstore
 from kvstore.sessions import KEYS_MAX
@@ -30,6 +36,34 @@ def test_each_increment_counts_once_while_a_node_falls_silent(cluster: Links) ->
             cluster.cont("n1")
         cluster.wait_ready()
         assert client.incr("hits") == 61
+
+
+@asynccontextmanager
+async def losing_answers(cluster: Links, count: float) -> AsyncIterator[str]:
+    """The address of a proxy before n1 that hangs up in place of so many of its first answers."""
+
+    async def hand_on(request: web.Request) -> web.Response:
+        nonlocal count
+        url, body = URL(cluster.url("n1") + request.raw_path, encoded=True), await request.read()
+        async with aiohttp.request(request.method, url, headers=request.headers, data=body) as answer:
+            body = await answer.read()
+        if (count := count - 1) >= 0:
+            request.transport.abort()
+        return web.Response(status=answer.status, headers=answer.headers, body=body)
+
+    async with RawTestServer(hand_on) as proxy:
+        yield str(proxy.make_url("")).rstrip("/")
+
+
+async def test_the_key_of_an_unknown_outcome_finds_out_what_became_of_it(cluster: Links) -> None:
+    async with losing_answers(cluster, math.inf) as url, kvstore.connect(url, timeout=2) as client:
+        with pytest.raises(kvstore.OutcomeUnknown) as unknown:
+            await client.incr("paid")
+    key = unknown.value.idempotency_key
+    async with kvstore.connect(cluster.url("n2"), timeout=30) as client:
+        assert await client.incr("paid", idempotency_key=key) == 1
+    async with aiohttp.request("POST", f"{cluster.url('n3')}/v1/incr/paid", headers={"Idempotency-Key": key}) as answer:
+        assert (await answer.json())["value"] == 1
 
 
 def test_a_session_is_shown_nothing_by_a_replica_that_is_behind_it(cluster: Links) -> None:

@@ -54,7 +54,7 @@ from kvstore.errors import (
     Unavailable,
 )
 from kvstore.limits import TTL_S_MIN
-from kvstore.paths import CLUSTER, COUNT, LISTING, LIVE
+from kvstore.paths import CLUSTER, COUNT, LISTING, LIVE, RANDOM_KEY
 
 if TYPE_CHECKING:  # placement brings the engines with it, and a command that sends one request needs neither
     from kvstore.routing.route import Destination
@@ -418,7 +418,7 @@ class _Tries:
             raise NoNodeReachable("no time was left to ask it")
         query, headers = dict(request.query), request.headers
         if self._key:
-            query["idempotency"] = "auto" if request.is_key_optional else "required"
+            query["idempotency"] = "auto" if self._key.startswith(RANDOM_KEY) else "required"
             headers = {**headers, "Idempotency-Key": self._key}
         if request.ttl_s is not None:  # in coarse steps: nodes remember the queries that they have parsed
             spent_s = 0 if self._key else int((self._now_s() - self._began_s) * 10) / 10  # a key names one request

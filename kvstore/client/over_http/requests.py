@@ -66,7 +66,7 @@ def keyed(request: Request, terms: Terms, *, by_itself: bool = True) -> Request:
     if terms.idempotency_key is not None:
         return replace(request, idempotency_key=terms.idempotency_key)
     if by_itself and terms.consistency in (None, "strong"):
-        return replace(request, idempotency_key=secrets.token_hex(16), is_key_optional=True)
+        return replace(request, idempotency_key=paths.RANDOM_KEY + secrets.token_hex(16), is_key_optional=True)
     return request
 
 
