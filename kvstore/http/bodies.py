@@ -6,6 +6,8 @@ from __future__ import annotations
 import asyncio
 import json
 import math
+import re
+import secrets
 from collections.abc import Callable
 from functools import lru_cache
 from typing import Any, TypeVar
@@ -262,7 +264,10 @@ VOTE_BODY_BYTES_MAX = VALUE_BYTES_MAX + LOCK_BODY_BYTES_MAX
 TTL = "10s"
 """The lease of who asks for none: long enough for a pause of the process, short enough to wait for."""
 
-KV_LOCK_TOKEN = istr("KV-Lock-Token")
+KV_LOCK_TOKEN, KV_NEW_TOKEN = istr("KV-Lock-Token"), istr("KV-New-Token")
+TOKEN_BYTES = 24
+"""Of chance, in each token: nobody guesses 192 bits."""
+_NEW_TOKEN = re.compile("[0-9a-f]{32,256}")
 
 
 class Asked(msgspec.Struct, frozen=True, gc=False):
@@ -331,6 +336,14 @@ def token_header(headers: Headers) -> str:
         why = "it stands there more than once" if tokens else "it is missing; it proves the holder"
         raise checks.bad(KV_LOCK_TOKEN, why)
     return checks.token(tokens[0], KV_LOCK_TOKEN)
+
+
+def new_token(headers: Headers) -> str:
+    """That of a grant which is asked for: the client's own, or one by chance. Raises BadRequest."""
+    tokens = headers.getall(KV_NEW_TOKEN, None) or [secrets.token_hex(TOKEN_BYTES)]
+    if len(tokens) != 1 or not _NEW_TOKEN.fullmatch(tokens[0]):
+        raise checks.bad(KV_NEW_TOKEN, "give one, of 32 to 256 hexadecimal digits in lower case, drawn by chance")
+    return tokens[0]
 
 
 def _wait_s(said: object) -> float:

@@ -94,8 +94,7 @@ async def transact(
     """The result of each edit. places: what a refusal says of where each stands. Raises Problem."""
     sessions.join(visit)
     is_optional = visit.choice.idempotency == "auto"
-    if is_optional and visit.choice.level is not Level.STRONG:
-        raise bad("idempotency", "only strong writes are remembered; send it without")
+    repeats.refuse_weak_auto(visit)
     choice = visit.choice = visit.choice.strengthened(visit.service.view.topology.majority)
     request = TransactionRequest(edits, choice.writes_needed, choice.timeout_s, once)
     visit.keys = chain((key for key, _ in edits), request.registers)

@@ -7,7 +7,6 @@ guards what a leader writes, and a leader of an earlier term is refused by the s
 from __future__ import annotations
 
 import asyncio
-import secrets
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from functools import partial
@@ -29,8 +28,6 @@ from kvstore.http.dispatch import Visit
 from kvstore.metrics import Metrics
 from kvstore.told import lock_held, lock_lost, rfc3339
 
-TOKEN_BYTES = 24
-"""Of chance, in each token: nobody guesses 192 bits."""
 RENEW_UNKNOWN = "The lease may have been renewed. Renewing again is safe; until that succeeds, count the old one."
 RELEASE_UNKNOWN = (
     "It may have been released, now or later. Releasing again is safe: lock-lost then says that it is done."
@@ -66,7 +63,7 @@ def counted(metrics: Metrics, operation: str, serve: Serve) -> Serve:
 
 
 # -- leases: what locks and elections share ----------------------------------------------------------------------------
-# The token is made here and told once, in the answer to who was granted the lease. The node behind gets its digest.
+# The token is told once, in the answer to who was granted the lease. The node behind gets its digest.
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,7 +80,7 @@ class Leases:
     async def take(self, visit: Visit) -> Answer:
         """POST: takes the lease, if need be after waiting as long as its client chose."""
         asked = await visit.read_json(bodies.LOCK_BODY_BYTES_MAX, self.parse)
-        token = secrets.token_hex(TOKEN_BYTES)
+        token = bodies.new_token(visit.head.headers)
         wish = Wish(asked.owner, token_digest(token), asked.ttl_ms, asked.permits)
         visit.has_waited = asked.wait_s > 0
         with waiting_client(visit.request, visit.has_waited) as client:

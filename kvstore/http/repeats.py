@@ -27,7 +27,7 @@ from kvstore.cluster.transactions.outcomes import Once
 from kvstore.errors import KvstoreError
 from kvstore.http.access import secret_in
 from kvstore.http.answers import REPLAYED, Answer, Problem, problem_of
-from kvstore.http.backend import outcome_of
+from kvstore.http.backend import MemberState, outcome_of
 from kvstore.http.conditions import IDEMPOTENCY_KEY, IF_ABSENT
 from kvstore.http.dispatch import Visit
 from kvstore.paths import RANDOM_KEY
@@ -59,6 +59,12 @@ def once_of(visit: Visit, asked: object) -> Once | None:
     return Once(name, blake2b(msgpack.encode(asked), digest_size=16).digest(), is_unique)
 
 
+def refuse_weak_auto(visit: Visit) -> None:
+    """To be remembered takes a majority, which nobody has asked for there. Raises BadRequest."""
+    if visit.choice.idempotency == "auto" and visit.choice.level is not Level.STRONG:
+        raise bad("idempotency", "only strong writes are remembered; send it without")
+
+
 def reused() -> Problem:
     """Of a key that came with another request before."""
     detail = "This Idempotency-Key came with another request, and nothing was done. Give each request one of its own."
@@ -70,7 +76,7 @@ class _Note(Struct, array_like=True):
 
     fingerprint: bytes
     run: bytes
-    """Drawn by chance by who runs it."""
+    """Eight bytes that who runs it has drawn by chance, and then his slot in two, unless he is of an older version."""
     status: int = 0
     headers: str = ""
     packed_body: bytes = b""
@@ -81,11 +87,12 @@ def remembered(serve: Serve, body_bytes_max: int) -> Serve:
 
     async def serve_once(visit: Visit) -> Answer:
         head = visit.head
-        if IDEMPOTENCY_KEY not in head.headers or head.method in ("GET", "HEAD"):
+        if not (IDEMPOTENCY_KEY in head.headers or visit.choice.idempotency) or head.method in ("GET", "HEAD"):
             return await serve(visit)
         visit.body = await visit.read(body_bytes_max)
+        refuse_weak_auto(visit)
         target = head.method, head.raw_path.partition("?")[0], head.headers.get("KV-Lock-Token")
-        choice = replace(visit.choice, timeout_s=0, reads_needed=0, writes_needed=0)
+        choice = replace(visit.choice, timeout_s=0, reads_needed=0, writes_needed=0, idempotency="")
         once = once_of(visit, (ascii(target), {name: getattr(choice, name) for name in _CHOSEN.split()}, visit.body))
         assert once is not None
         memory = _Memory(visit, once)
@@ -101,19 +108,26 @@ class _Memory:
         self._visit, self._fingerprint, self._backend = visit, once.fingerprint, visit.service.backend
         self._key = REGISTER + b"answer/" + blake2b(once.name, digest_size=16).hexdigest().encode()
         visit.keys = (self._key,)
-        self._running = _Note(once.fingerprint, secrets.token_bytes(8))
+        self._running = _Note(once.fingerprint, secrets.token_bytes(8) + b"".join(self._slots("self")))
         self._terms = Level.STRONG, visit.service.view.topology.majority, visit.choice.timeout_s
 
     async def claim(self) -> Answer | None:
         """The first answer; None where this request is the first. Raises Problem."""
         visit, running = self._visit, self._running
         while isinstance(claimed := await self._write(running, IF_ABSENT), requests.Conflict):
+            gone = self._slots("down")
             note = (await self._read())[0] or running
             if note.fingerprint != self._fingerprint:
                 raise reused()
             if note.status:
                 return Answer(note.status, note.headers + REPLAYED, zlib.decompress(note.packed_body))
             visit.has_waited = True
+            if note.run[8:] in gone:
+                detail = (
+                    "The node that ran the first request with this Idempotency-Key is out of reach. It may be applied, "
+                    "in part or whole: read before you repeat it under another key."
+                )
+                raise Problem("outcome-unknown", detail, outcome="unknown", interrupted=True)
             if asyncio.get_running_loop().time() > visit.started_s + visit.choice.timeout_s:
                 detail = (
                     "The first request with this Idempotency-Key still runs, or its node has died. It may be applied."
@@ -124,6 +138,8 @@ class _Memory:
             self._end(None, None)
             claimed = requests.Unavailable(claimed.needed, claimed.got, claimed.replicas)
         if not isinstance(claimed, requests.Written):
+            if visit.choice.idempotency == "auto" and not isinstance(claimed, requests.Overloaded):
+                raise bad("idempotency", "it can't be remembered now, while its keys may be in reach; send it without")
             raise problem_of(claimed, "changed")
         self._claimed = requests.Condition(requests.ConditionKind.IF_VERSION, claimed.version)
         return None
@@ -155,6 +171,9 @@ class _Memory:
                     return
 
         return self._visit.service.tasks.spawn(insist(condition), "note an answer")
+
+    def _slots(self, state: MemberState) -> list[bytes]:
+        return [one.slot.to_bytes(2) for one in self._visit.service.view.members if one.state == state]
 
     async def _read(self) -> tuple[_Note | None, requests.Condition | None]:
         """The note, and the condition that it is still so; no condition where it can't be read."""

@@ -66,6 +66,25 @@ async def test_the_key_of_an_unknown_outcome_finds_out_what_became_of_it(cluster
         assert (await answer.json())["value"] == 1
 
 
+@pytest.mark.parametrize("key", [None, "mine"])
+async def test_a_batch_whose_answer_is_lost_is_carried_out_once(cluster: Links, key: str | None) -> None:
+    async with losing_answers(cluster, 1) as url, kvstore.connect(url, timeout=30) as client:
+        (written,) = await client.batch([kvstore.Put(f"batch/{key}", "", if_match=None)], idempotency_key=key)
+        assert written.version == (await client.get(f"batch/{key}")).version
+    async with losing_answers(cluster, 1) as url, kvstore.connect(url, timeout=30) as client:
+        assert await client.delete_prefix(f"batch/{key}", idempotency_key=key and "my other") == 1
+
+
+@pytest.mark.parametrize("wait", [0, 30])
+async def test_a_lock_whose_grant_is_lost_is_held_long_before_that_runs_out(cluster: Links, wait: float) -> None:
+    async with (
+        losing_answers(cluster, 1) as url,
+        kvstore.connect(url, timeout=30) as client,
+        client.lock("lost", ttl=3600, wait=wait) as lock,
+    ):
+        assert (await client.lock_info("lost")).fence == lock.fence
+
+
 def test_a_session_is_shown_nothing_by_a_replica_that_is_behind_it(cluster: Links) -> None:
     keys = ["written", "deleted", "seen deleted", "seen deleted in a transaction", "beyond its room"]
     with kvstore.connect(cluster.url("n1"), timeout=30) as client:

@@ -153,6 +153,24 @@ def test_a_session_that_is_full_goes_on_at_the_strong_level(ask: Ask) -> None:
     assert ask("GET kv/s", None, {"KV-Session": "v1.cut"}).status == 400
 
 
+def test_a_batch_whose_node_has_died_is_not_carried_out_again(cluster3: ClusterHarness) -> None:
+    puts = [{"op": "put", "key": "interrupted", "value": str(number)} for number in range(1000)]  # one after another
+    body, headers = json.dumps({"operations": puts}).encode(), {"Content-Type": "application/json"}
+
+    def send(name: str) -> Answer:
+        with closing(Client(cluster3.http_address(name))) as client:
+            return client.call("POST", "/v1/batch?timeout=60s", body, headers | {"Idempotency-Key": "interrupted"})
+
+    with ThreadPoolExecutor(1) as pool, closing(Client(cluster3.http_address("n2"))) as reader:
+        pool.submit(send, "n1")
+        wait_until(lambda: reader.call("GET", "/v1/kv/interrupted").status == 200, "the batch to begin")
+        cluster3.kill("n1")
+    again = send("n2")
+    cluster3.restart("n1")
+    cluster3.wait_ready()
+    assert (again.status, json.loads(again.body)["interrupted"]) == (504, True)
+
+
 def test_a_batch_that_met_a_pause_is_carried_out_when_it_comes_again(cluster3: ClusterHarness) -> None:
     body, others = b'{"operations": [{"op": "put", "key": "paused", "value": ""}]}', cluster3.others("n1")
 

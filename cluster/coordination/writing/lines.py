@@ -59,7 +59,7 @@ class Line(Watched):
 
     def turn_away(self, is_in_vain: Callable[[Lock], bool]) -> None:
         """These locks wait no longer; their coordinators try anew."""
-        waiting, self.waiting, turned = self.waiting, deque(), []
+        waiting, self.waiting, turned = self.waiting, deque(), deque[Write]()
         for write in waiting:
             is_turned = isinstance(change := _change_of(write), Lock) and is_in_vain(change)
             (turned if is_turned else self.waiting).append(write)

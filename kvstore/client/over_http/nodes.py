@@ -17,6 +17,8 @@ A write that bears an Idempotency-Key is applied once however often it is sent, 
 of it may have been applied, only a verdict ends the doubt: success, or a condition that failed. Where a node can't take
 a key that the caller did not ask for, the write goes there without, and is one like any other.
 
+Each try for a lock names a token of its own. Where its answer is lost that is given back, and the lock asked for anew.
+
 So where there are several nodes, a write goes to one that has just given a sign of life (signs_of_life.py), and has
 not said with it that it stops. Which node is the first to be asked is all that routing (kvstore/routing) has a say in.
 
@@ -29,8 +31,9 @@ import asyncio
 import logging
 import math
 import random
+import secrets
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 from urllib.parse import quote, urlencode
@@ -54,7 +57,7 @@ from kvstore.errors import (
     Unavailable,
 )
 from kvstore.limits import TTL_S_MIN
-from kvstore.paths import CLUSTER, COUNT, LISTING, LIVE, RANDOM_KEY
+from kvstore.paths import BATCH, CLUSTER, COUNT, LISTING, LIVE, RANDOM_KEY
 
 if TYPE_CHECKING:  # placement brings the engines with it, and a command that sends one request needs neither
     from kvstore.routing.route import Destination
@@ -70,6 +73,8 @@ NODE_TIMEOUT_S_MAX = 60.0
 """No node takes more."""
 IN_LINE_S = 1.0
 """A wait for a lock that breaks off sooner is no sign that anybody keeps a line for us."""
+GIVE_BACK_S = 2.0
+"""For what a lost try may have been granted; else its lease frees it, only later."""
 LEFT_S_MIN = 0.005
 """With less time no try is begun: its answer could not be here in time."""
 KEYED_TRY_S_MIN = 1.0
@@ -122,6 +127,8 @@ class Request:
     idempotency_key: str | None = None
     is_key_optional: bool = False
     """The key is random, and nobody asked for it."""
+    give_back: Callable[[str, float], Awaitable[None]] | None = None
+    """Of who asks for a lock: releases, within so many seconds, the token of a try whose answer was lost."""
 
     @property
     def is_read(self) -> bool:
@@ -158,8 +165,8 @@ class Nodes:
         self._preferred = 0
         self.stopping: set[str] = set()
         """The endpoints whose last answer said so: their connections may close under a request."""
-        self.plain_until_s: dict[tuple[str, str, str | None], float] = {}
-        """By endpoint, method and level: see PLAIN_S."""
+        self.plain_until_s: dict[tuple[object, ...], float] = {}
+        """By endpoint and kind of write: see PLAIN_S."""
 
     async def __aenter__(self) -> Nodes:
         self.open()
@@ -359,18 +366,20 @@ class _Tries:
         silence: done once a wait for a lock had better be begun elsewhere, too.
         """
         request, began_s = self._request, self._now_s()
-        kind = endpoint, request.method, request.query.get("consistency")
+        kind = endpoint, request.method, request.query.get("consistency"), request.path in (BATCH, LISTING)
+        token, is_replay = secrets.token_hex(24) if request.give_back else None, False
         if not self._was_lost:
             is_plain = request.is_key_optional and began_s < self._nodes.plain_until_s.get(kind, 0.0)
             self._key = None if is_plain else request.idempotency_key
         try:
-            answer = await self._exchange(endpoint, silence)
+            answer = await self._exchange(endpoint, token, silence)
             self._nodes.answered(answer)
             if answer.status < 400:
                 return answer
             if answer.status == MISDIRECTED:
                 raise NoNodeReachable(str(fields_of(answer)["detail"]).removesuffix("."), is_lasting=True)
             error = error_of_fields(answer.status, fields_of(answer), answer.headers, request.is_read)
+            is_replay = "Idempotent-Replayed" in answer.headers
         except KvstoreError as raised:
             error = raised
             self._unanswered[endpoint] = error.detail
@@ -382,27 +391,31 @@ class _Tries:
                 "The client was closed before it heard what became of this; it may be applied.",
                 idempotency_key=self._key,
             ) from closed
-        if self._key and request.is_key_optional and not self._was_lost and _refuses_key(error):
+        if self._key and request.is_key_optional and not self._was_lost and refuses_key(error):
             self._nodes.plain_until_s[kind] = self._now_s() + PLAIN_S
             return None
-        self._judge(endpoint, error)
+        self._judge(endpoint, error, is_replay)
         waited_s = self._now_s() - began_s
         if waited_s > self._timeout_s or (isinstance(error, OutcomeUnknown) and waited_s > IN_LINE_S):
             self._trouble_since_s = self._now_s()  # it waited for a lock until now
+        if request.give_back and token and isinstance(error, OutcomeUnknown):
+            await request.give_back(token, min(GIVE_BACK_S, self._patience_s() / 2))
         return None
 
-    async def _exchange(self, endpoint: str, silence: asyncio.Future[NodeAnswer | None] | None) -> NodeAnswer:
+    async def _exchange(
+        self, endpoint: str, token: str | None, silence: asyncio.Future[NodeAnswer | None] | None
+    ) -> NodeAnswer:
         """One try at one node, for as long as it is there where others may be asked. Raises what Connections do."""
         request, life, end_s = self._request, self._nodes.life, self._end_of_try_s()
         if request.is_read or len(self._nodes.endpoints) == 1:
-            return await self._send(endpoint, end_s)
+            return await self._send(endpoint, token, end_s)
         if (why := await life.why_silent(endpoint)) is not None:
             raise NoNodeReachable(why)
         if endpoint in self._nodes.stopping:
             raise NoNodeReachable("it is stopping")
         try:
             async with life.watched(endpoint, None if silence is None else lambda: _settle(silence)):
-                return await self._send(endpoint, end_s)
+                return await self._send(endpoint, token, end_s)
         except TimeoutError as error:
             raise OutcomeUnknown("it gave no sign of life any more") from error
 
@@ -412,7 +425,7 @@ class _Tries:
         is_split = half_s >= KEYED_TRY_S_MIN if self._key else self._request.may_repeat and not self._request.wait_s
         return self.end_s - half_s if is_split else self.end_s
 
-    async def _send(self, endpoint: str, end_s: float) -> NodeAnswer:
+    async def _send(self, endpoint: str, token: str | None, end_s: float) -> NodeAnswer:
         request, left_s = self._request, end_s - self._now_s()
         if left_s <= 0:
             raise NoNodeReachable("no time was left to ask it")
@@ -420,6 +433,8 @@ class _Tries:
         if self._key:
             query["idempotency"] = "auto" if self._key.startswith(RANDOM_KEY) else "required"
             headers = {**headers, "Idempotency-Key": self._key}
+        if token:
+            headers = {**headers, "KV-New-Token": token}
         if request.ttl_s is not None:  # in coarse steps: nodes remember the queries that they have parsed
             spent_s = 0 if self._key else int((self._now_s() - self._began_s) * 10) / 10  # a key names one request
             query["ttl"] = duration_text(max(request.ttl_s - spent_s, min(request.ttl_s, TTL_S_MIN)))
@@ -430,16 +445,16 @@ class _Tries:
         body = request.body if isinstance(request.body, bytes) else request.body(wait_left_s)
         return await self._connections.ask(endpoint, request.method, target, left_s, headers=headers, body=body)
 
-    def _judge(self, endpoint: str, error: KvstoreError) -> None:
-        """Notes when that node may be asked again. Raises what ends the request."""
+    def _judge(self, endpoint: str, error: KvstoreError, is_replay: bool) -> None:
+        """Notes when that node may be asked again. is_replay: all will say the same. Raises what ends the request."""
         request = self._request
         may_go_on = isinstance(error, Unavailable | NoNodeReachable | ReadFailed)
         if isinstance(error, OutcomeUnknown):
             self._was_lost, may_go_on = True, request.may_repeat or self._key is not None
         if self._is_in_doubt:
-            if isinstance(error, ConditionFailed):
+            if isinstance(error, ConditionFailed) or is_replay or error.fields.get("interrupted"):
                 raise error
-            if not may_go_on and not _refuses_key(error):
+            if not may_go_on and not refuses_key(error):
                 raise self._still_unknown(error) from error
         elif not may_go_on:
             if self._was_lost and request.done_if is not None and isinstance(error, request.done_if):
@@ -507,7 +522,8 @@ class _Tries:
         return "; ".join(f"{endpoint}: {why}" for endpoint, why in self._unanswered.items())
 
 
-def _refuses_key(error: KvstoreError) -> bool:
+def refuses_key(error: KvstoreError) -> bool:
+    """Whether the node takes no idempotency key with that request, or not now."""
     return error.code == "bad-parameter" and error.fields.get("parameter") == "idempotency"
 
 

@@ -70,11 +70,6 @@ def keyed(request: Request, terms: Terms, *, by_itself: bool = True) -> Request:
     return request
 
 
-def key_header(terms: Terms) -> dict[str, str]:
-    """The caller's idempotency key, for what is not atomic. That is sent once: an older node would ignore the key."""
-    return {} if terms.idempotency_key is None else {"Idempotency-Key": terms.idempotency_key}
-
-
 def fence_text(fence: Fence) -> str:
     """As the header KV-Fence and a batch have it."""
     return f"{quote(fence.lock, safe='')}={fence.fence}"

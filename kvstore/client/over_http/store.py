@@ -22,10 +22,9 @@ from kvstore.client.events import News
 from kvstore.client.over_http import answers, sessions, watching
 from kvstore.client.over_http.answers import Reader, Result, error_of_fields
 from kvstore.client.over_http.connections import NodeAnswer
-from kvstore.client.over_http.nodes import AppliedBefore, Nodes, Request
+from kvstore.client.over_http.nodes import AppliedBefore, Nodes, Request, refuses_key
 from kvstore.client.over_http.requests import (
     JSON,
-    key_header,
     keyed,
     operation_json,
     query_of,
@@ -34,7 +33,7 @@ from kvstore.client.over_http.requests import (
 )
 from kvstore.client.store import CALLER, TIMEOUT_S, Part, Results, Terms
 from kvstore.durations import duration_text
-from kvstore.errors import BadRequest, KvstoreError, LockLost, OutcomeUnknown, ReadFailed, VersionMismatch
+from kvstore.errors import BadRequest, KvstoreError, LockHeld, LockLost, OutcomeUnknown, ReadFailed, VersionMismatch
 from kvstore.limits import LIST_LIMIT_MAX
 from kvstore.paths import BATCH, COUNT, HELD_LOCKS, LISTING
 
@@ -141,12 +140,11 @@ class HttpStore:
         return await self._answered(request, terms.timeout_s, partial(answers.part_of, "count"))
 
     async def delete_part(self, prefix: str, after: str | None, terms: Terms) -> Part:
-        """Deletes a page. It is sent once: a lost try could still delete what is written after the call has ended."""
+        """Deletes a page. Only under a key is it sent again: a lost try could delete what is written after the call."""
         query = query_of(
             terms, prefix=prefix or None, all=None if prefix else "true", after=after, limit=LIST_LIMIT_MAX
         )
-        request = Request("DELETE", LISTING, query, key_header(terms))
-        return await self._answered(request, terms.timeout_s, partial(answers.part_of, "deleted"))
+        return await self._noted(Request("DELETE", LISTING, query), terms, partial(answers.part_of, "deleted"))
 
     async def page(self, prefix: str, after: str | None, limit: int, terms: Terms, *, with_values: bool) -> values.Page:
         """A part of the keys with this prefix."""
@@ -159,12 +157,21 @@ class HttpStore:
 
     async def batch(self, operations: Sequence[values.Operation], terms: Terms) -> Results:
         """One result for each, in order."""
-        only_reads = all(isinstance(operation, values.Get) for operation in operations)
+        reads = [isinstance(operation, values.Get) for operation in operations]
         body = orjson.dumps({"operations": [operation_json(operation) for operation in operations]})
-        request = Request("POST", BATCH, query_of(terms), JSON | key_header(terms), body, may_repeat=only_reads)
-        return await self._answered(
-            request, terms.timeout_s, lambda answer: _results_of(operations, answer), only_reads
-        )
+        request = Request("POST", BATCH, query_of(terms), JSON, body, may_repeat=all(reads))
+        # No random key where it reads: up to 16 MiB of values would be kept with its answer.
+        return await self._noted(request, terms, partial(_results_of, operations), by_itself=not any(reads))
+
+    async def _noted(self, request: Request, terms: Terms, reader: Reader[Result], by_itself: bool = True) -> Result:
+        """Of what is not atomic. A node that does not vouch for the caller's key may still heed it: it gets it once."""
+        ask = partial(self._answered, timeout_s=terms.timeout_s, reader=reader, is_read=request.may_repeat)
+        try:
+            return await ask(keyed(request, terms, by_itself=by_itself and self._idempotent))
+        except BadRequest as error:
+            if terms.idempotency_key is None or not refuses_key(error):
+                raise
+        return await ask(replace(request, headers={**request.headers, "Idempotency-Key": terms.idempotency_key}))
 
     # -- locks -----------------------------------------------------------------------------------------------------
 
@@ -174,7 +181,7 @@ class HttpStore:
         """Takes the lock. When the call is cancelled its connection closes, and the cluster passes it over.
 
         A wait that breaks off, as when its node dies, is begun again at the end of the line. If the lock had been
-        granted just then, nobody has that token: the second wait lasts until that lease is over, and harms nobody.
+        granted just then and can't be given back, the second wait lasts until that lease is over, and harms nobody.
         """
         asked: dict[str, Any] = {"owner": owner, "ttl": duration_text(ttl_s)}
         if permits != 1:
@@ -183,7 +190,13 @@ class HttpStore:
         def body(wait_left_s: float) -> bytes:
             return orjson.dumps({**asked, "wait": duration_text(wait_left_s)})
 
+        async def give_back(token: str, timeout_s: float) -> None:
+            with suppress(KvstoreError):
+                await self.release(name, token, timeout_s=timeout_s)
+
         request = Request("POST", _path("locks", name), {}, JSON, body, may_repeat=wait_s > 0, wait_s=wait_s)
+        if self._idempotent:
+            request = replace(request, may_repeat=True, give_back=give_back, unknown_if=None if wait_s else LockHeld)
         told = {"name": name, "ttl": ttl_s}
         return await self._answered(request, timeout_s, lambda answer: convert({**answer.json(), **told}, values.Lease))
 

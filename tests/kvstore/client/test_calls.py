@@ -436,7 +436,7 @@ async def test_a_wait_goes_on_elsewhere_with_what_is_left_of_it_when_a_node_drai
 async def test_a_wait_that_breaks_off_is_begun_again() -> None:
     """Also by a client with a short timeout."""
     node = Node(HangsUp(), UNKNOWN, HangsUp(), GRANTED, Says(200, {"name": "l", "fence": 7}))
-    async with nodes(node) as urls, kvstore.connect(urls, timeout=0.1) as client:
+    async with nodes(node) as urls, kvstore.connect(urls, timeout=0.1, idempotent=False) as client:
         await client.lock("l", wait=30).acquire()
     waits = [seconds_of(heard.json()["wait"]) for heard in node.heard[:4]]
     assert waits == sorted(waits, reverse=True)

@@ -59,6 +59,39 @@ async def test_a_node_that_takes_no_key_gets_plain_writes_once_each(monkeypatch:
     assert [one.query.get("idempotency") for one in node.heard] == ["auto", None, None, "required"]
 
 
+@pytest.mark.parametrize(
+    "last",
+    [
+        problem(504, "outcome-unknown", "unknown", interrupted=True),
+        problem(504, "outcome-unknown", "unknown", {"Idempotent-Replayed": "true"}),
+    ],
+)
+async def test_what_stays_unknown_is_not_asked_again(last: Deed) -> None:
+    node = Node(HangsUp(), last)
+    async with nodes(node) as urls, kvstore.connect(urls, timeout=30) as client:
+        with pytest.raises(kvstore.OutcomeUnknown) as caught:
+            await client.delete_prefix("p/")
+    assert (len(node.heard), caught.value.idempotency_key) == (2, None)
+
+
+async def test_an_older_node_gets_the_callers_key_of_a_batch_once() -> None:
+    node = Node(TAKES_NO_KEY, HangsUp())
+    async with nodes(node) as urls, kvstore.connect(urls) as client:
+        with pytest.raises(kvstore.OutcomeUnknown):
+            await client.batch([kvstore.Delete("k")], idempotency_key="mine")
+    sent = [(one.query.get("idempotency"), one.headers["Idempotency-Key"]) for one in node.heard]
+    assert sent == [("required", "mine"), (None, "mine")]
+
+
+async def test_a_lock_that_may_be_held_by_a_lost_try_is_not_called_anothers() -> None:
+    node = Node(HangsUp(), problem(410, "lock-lost"), problem(409, "lock-held"))
+    async with nodes(node) as urls, kvstore.connect(urls, timeout=30) as client:
+        with pytest.raises(kvstore.OutcomeUnknown):
+            await client.lock("l", wait=0).acquire()
+    first, given_back, second = (one.headers for one in node.heard)
+    assert first["KV-New-Token"] == given_back["KV-Lock-Token"] != second["KV-New-Token"]
+
+
 async def test_a_weak_write_bears_none() -> None:
     node = Node(WRITTEN)
     async with nodes(node) as urls, kvstore.connect(urls, consistency="weak") as client:
