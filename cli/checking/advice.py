@@ -14,9 +14,11 @@ from kvstore.cli.checking.others import Others
 from kvstore.cluster.repair.amnesia import quarantine
 from kvstore.storage.sqlite.checking.files import MEMORY_NAMES
 from kvstore.storage.sqlite.checking.findings import Part
+from kvstore.storage.sqlite.folder import RESERVE_NAME
 
 IN_PLACE_MAX = 100
 """A node settles some damaged keys a second; with more it is quicker to learn all anew."""
+WITHOUT_DATA = (Part.SUMS, Part.RESERVE)
 SETTLING_S = 10
 """For a node to meet the others, and for one round that fails."""
 
@@ -38,14 +40,22 @@ class Advice(NamedTuple):
 
 def advise(diagnosis: Diagnosis, others: Others) -> Advice:
     """Of any folder, a sound one too."""
-    findings, topology = [one for one in diagnosis.findings if one.part is not Part.SUMS], diagnosis.topology
+    advice = _for_the_database(diagnosis, others)
+    if diagnosis.has_left or all(one.part is not Part.RESERVE for one in diagnosis.findings):
+        return advice
+    move = f"(cd {shlex.quote(str(diagnosis.folder.absolute()))} && mv {RESERVE_NAME} {RESERVE_NAME}.damaged)"
+    return advice._replace(steps=(Step("Test the disk, and move the reserve aside:", move), *advice.steps))
+
+
+def _for_the_database(diagnosis: Diagnosis, others: Others) -> Advice:
+    findings, topology = [one for one in diagnosis.findings if one.part not in WITHOUT_DATA], diagnosis.topology
     if diagnosis.has_left:
         return Advice("none", "This node has left its cluster, which needs nothing of this folder.")
     if not diagnosis.findings:
         unfinished = "The node was still learning its keys from the others, and goes on with that when it is started."
         return Advice("none", unfinished if diagnosis.is_recovering else "There is nothing to do.")
     if not findings:
-        return Advice("start", "Nothing is lost: the node makes its sums anew.", (_start(diagnosis),))
+        return Advice("start", "Nothing is lost: that holds no data, and the node makes it anew.", (_start(diagnosis),))
     if topology is None:
         outlook = (
             "The folder no longer tells which cluster it belongs to. If other members hold its keys, they give them "

@@ -59,7 +59,7 @@ def diagnose(folder: Path, on_progress: OnProgress) -> Diagnosis:
         if noted := facts.get(QUARANTINE):
             what = "the node found the record damaged, and has not learned it anew yet"
             findings += [Finding(Part.ROW, what, key) for key in msgspec.msgpack.decode(noted)]
-        if topology and not findings and not is_recovering:
+        if topology and not is_recovering and all(one.part is Part.RESERVE for one in findings):
             findings += _lost_rows(inspection, topology.partitions, on_progress)
     name = facts.get(MEMBER, b"").decode() or None
     has_left = topology is not None and SLOT in facts and int(facts[SLOT]) not in topology.by_slot

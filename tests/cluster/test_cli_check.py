@@ -125,8 +125,11 @@ def test_the_others_are_asked_and_the_advice_mends(cluster3: ClusterHarness, alo
         until_it_passes(ask_the_others)
 
         flip(DATABASE, b"key-08")(folder)
-        *_, set_aside, start, _wait = check(folder, cluster3.url("n1"))["steps"]
-        subprocess.run(["/bin/sh", "-c", set_aside["command"]], check=True)
+        flip("reserve", bytes(4_096))(folder)
+        reserve, *_, set_aside, start, _wait = check(folder, cluster3.url("n1"))["steps"]
+        assert "reserve" in reserve["command"]
+        for step in (reserve, set_aside):
+            subprocess.run(["/bin/sh", "-c", step["command"]], check=True)
         assert start["do"].startswith("Start n3")
         cluster3.restart("n3")
         wait_until(lambda: all(len(set(client.held(key))) == 1 for key in VALUES), "n3 to have every key")

@@ -69,6 +69,13 @@ def damage_of_files(folder: Path) -> Iterator[Finding]:
     yield from _damage_of_database(folder / DATABASE_NAME, has_log=may_hold_commits(log))
 
 
+def damage_of_reserve(folder: Path) -> Iterator[Finding]:
+    """It holds no data, but is the largest file of a small folder, and tells of a disk that changes bits."""
+    content = read(folder / RESERVE_NAME, CACHE_BYTES)
+    if changed := len(content) - content.count(0):
+        yield Finding(Part.RESERVE, f"the file {RESERVE_NAME} was all zeros; bytes that have changed: {changed:,}")
+
+
 def _damage_of_database(database: Path, *, has_log: bool) -> Iterator[Finding]:
     header = read(database, HEADER_BYTES)
     if not header:

@@ -20,6 +20,7 @@ class Part(StrEnum):
     JOURNAL = "journal"
     FACTS = "facts"
     SUMS = "sums"
+    RESERVE = "reserve"
 
 
 class Finding(NamedTuple):

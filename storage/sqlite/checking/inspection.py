@@ -17,9 +17,9 @@ from kvstore.storage.engine import FolderUnusable, Rot, StorageError
 from kvstore.storage.fences import digest_of, digest_of_packed
 from kvstore.storage.record import ReplicaState
 from kvstore.storage.sqlite import schema
-from kvstore.storage.sqlite.checking.files import damage_of_files, kept_from_nodes, read, read_only
+from kvstore.storage.sqlite.checking.files import damage_of_files, damage_of_reserve, kept_from_nodes, read, read_only
 from kvstore.storage.sqlite.checking.findings import Finding, Part
-from kvstore.storage.sqlite.folder import DATABASE_NAME, LOCK_NAME
+from kvstore.storage.sqlite.folder import DATABASE_NAME, LOCK_NAME, RESERVE_NAME
 from kvstore.storage.sqlite.integrity import blob_checksum, fact_checksum, folder_checksum, is_sound
 from kvstore.storage.sqlite.journals.journal_slots import RottenEntry
 from kvstore.storage.sqlite.journals.leaf_sums import LeafSums
@@ -68,6 +68,8 @@ class Inspection:
         with kept_from_nodes(self._folder), ExitStack() as stack:
             with self._reading(Part.FILE, "a file"):
                 self.findings.extend(damage_of_files(self._folder))
+            with self._reading(Part.RESERVE, RESERVE_NAME):
+                self.findings.extend(damage_of_reserve(self._folder))
             with self._reading(Part.HEADER, DATABASE_NAME):
                 if read(self._folder / DATABASE_NAME, 1):
                     self._connection = stack.enter_context(read_only(self._folder))
@@ -76,7 +78,7 @@ class Inspection:
             yield
 
     def versions(self) -> Iterator[tuple[bytes, int, int]]:
-        """Key, ballot and digest of the fences of each record. Only within run(), and where it has found nothing."""
+        """Key, ballot and digest of the fences of each record. Only within run(), and of a database that is sound."""
         for key, ballot, fences in self._connection.execute("SELECT key, ballot, fences FROM records WHERE ballot > 0"):
             if key not in self._journalled:
                 yield key, ballot, digest_of_packed(fences) if fences else 0
