@@ -26,7 +26,7 @@ def pages() -> dict[str, Callable[[Visit], Awaitable[Answer]]]:
         for file in resources.files(__package__).joinpath("ui").iterdir()
         if (media_type := TYPES.get(PurePath(file.name).suffix))
     }
-    index = files.pop(f"{CONSOLE}/index.html")
+    index = files[f"{CONSOLE}/index.html"]
     return {CONSOLE: index, f"{CONSOLE}/": index, **files}
 
 
