@@ -54,14 +54,12 @@ class RowStream:
     """The same for more rows than memory should hold: page by page, as one JSON document or as tables."""
 
     def __init__(self, name: str, columns: Sequence[str], output: str | None) -> None:
-        self._name = name
+        self._head = f"{{{json.dumps(name)}: ["
         self._columns = columns
         self._json = wants_json(output)
         self._shown = 0
 
     def __enter__(self) -> RowStream:
-        if self._json:
-            sys.stdout.write(f"{{{json.dumps(self._name)}: [")
         return self
 
     def add(self, rows: Sequence[Row]) -> None:
@@ -70,14 +68,14 @@ class RowStream:
             print_table(rows, self._columns)
             return
         for row in rows:
-            sys.stdout.write((",\n" if self._shown else "\n") + _json(row))
+            sys.stdout.write((",\n" if self._shown else f"{self._head}\n") + _json(row))
             self._shown += 1
         sys.stdout.flush()
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
         # Cut short by an error, the document stays open: nobody shall take half a listing for all of it.
         if self._json and kind is None:
-            sys.stdout.write("\n]}\n")
+            sys.stdout.write("\n]}\n" if self._shown else f"{self._head}\n]}}\n")
 
 
 def write_bytes(value: bytes) -> None:
