@@ -21,7 +21,7 @@ from kvstore.cluster.locks.register import NotChanged, RegisterError
 from kvstore.cluster.locks.replicated_register import ReplicatedRegisters, why_not_changed
 from kvstore.cluster.locks.vote import Decision, Proposal, Vote, Voted, vote_key
 from kvstore.cluster.membership.topology import Topology
-from kvstore.cluster.protocol.lock_messages import LockLook, LockRequest, LocksLooked
+from kvstore.cluster.protocol.lock_messages import LockAcquire, LockLook, LockRequest, LocksLooked, LockStep
 from kvstore.cluster.protocol.messages import Respond, Unfit
 from kvstore.cluster.requests import (
     Listed,
@@ -68,7 +68,12 @@ class ClusterLocks:
         """Answers another node, or this one. why_unfit: what stands against this node's proposing anything."""
         if isinstance(request, DeskRequest):
             self.desk.handle(request, respond, token)
-        elif why_unfit is not None:
+            return
+        if why_unfit is None and isinstance(request, LockAcquire | LockStep):
+            key = request.key if isinstance(request, LockStep) else request.waiting.key
+            topology = self._topology()
+            why_unfit = self._context.roster.why_cut_off(topology.replicas_of(key), topology.majority)
+        if why_unfit is not None:
             respond(token, Unfit(why_unfit))
         else:
             self.keeper.handle(request, age_ms, respond, token)

@@ -152,6 +152,12 @@ class Roster:
             found += [slot for slot in slots if slot not in found and self.is_writable(slot, needs_room=False)]
         return found
 
+    def why_cut_off(self, slots: Sequence[int], majority: int) -> str | None:
+        """Why this node can propose nothing to these replicas, though others may: a firewall can let their calls in
+        and none of its own out. None where it reaches enough."""
+        is_enough = sum(map(self._is_alive, slots)) >= min(majority, len(slots))
+        return None if is_enough else "it reaches too few of the key's replicas"
+
     def primary_of(self, slots: Sequence[int]) -> int | None:
         """The one of a replica set to which strong writes go: the first that is writable; None where there is none."""
         return next(iter(self.writable(slots, needs_room=False)), None)

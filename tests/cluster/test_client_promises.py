@@ -85,6 +85,18 @@ async def test_a_lock_whose_grant_is_lost_is_held_long_before_that_runs_out(clus
         assert (await client.lock_info("lost")).fence == lock.fence
 
 
+def test_a_node_that_is_heard_and_can_call_nobody_keeps_no_key_from_the_others(cluster: Links) -> None:
+    for other in cluster.others("n1"):
+        cluster.cut_one_way("n1", other)
+    wait_until(lambda: cluster.unready_because("n1"), "n1 to find that it reaches nobody")
+    with kvstore.connect(cluster.url("n2"), timeout=10) as client:
+        for number in range(12):  # n1 is the primary of some
+            with client.lock(f"one-way/{number}", wait=0) as lock:
+                client.put(f"one-way/{number}", "", fence=lock)
+    cluster.heal()
+    cluster.wait_ready()
+
+
 def test_a_session_is_shown_nothing_by_a_replica_that_is_behind_it(cluster: Links) -> None:
     keys = ["written", "deleted", "seen deleted", "seen deleted in a transaction", "beyond its room"]
     with kvstore.connect(cluster.url("n1"), timeout=30) as client:

@@ -190,8 +190,10 @@ class Forwards:
             is_room_needed = any(change_needs_room(key, change) for key, change in changes)
             if (reason := self._fitness.why_no_writes(is_room_needed)) is not None:
                 return reason
-        topology = self._topology()
-        partitions = set(slices_of([key for key, _ in changes], topology.partitions))
-        if not all(topology.keeps(self._own_slot, partition) for partition in partitions):
-            return "this node holds no replica of the key"
+        topology, roster = self._topology(), self._primary.context.roster
+        for partition in set(slices_of([key for key, _ in changes], topology.partitions)):
+            if not topology.keeps(self._own_slot, partition):
+                return "this node holds no replica of the key"
+            if (reason := roster.why_cut_off(topology.replica_slots[partition], topology.majority)) is not None:
+                return reason
         return None
