@@ -116,7 +116,9 @@ class AsyncWatch:
 
     async def _fetch(self) -> None:
         self._loop = asyncio.get_running_loop()
-        coming = self._coming = self._coming or asyncio.ensure_future(anext(self._news))
+        if (coming := self._coming) is None:
+            coming = self._coming = asyncio.ensure_future(anext(self._news))
+            coming.add_done_callback(lambda _: self)  # who drops a watch in mid-wait leaves it for its client to close
         await asyncio.wait([coming])
         if coming is self._coming and not self.is_closed:
             self._coming, self._has_begun = None, True

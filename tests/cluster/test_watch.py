@@ -5,6 +5,8 @@ from __future__ import annotations
 import http.server
 import json
 import queue
+import subprocess
+import sys
 import threading
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
@@ -176,3 +178,9 @@ def test_tokens_restarts_and_a_new_member(tmp_path: Path) -> None:
             do(Cli([alone.url("n1")], {"KVSTORE_TOKEN": ROOT}), "join n2", "commit")
             db.put("app/2", "")
             assert kinds(watch) == {("put", "app/2")}
+
+
+def test_a_watch_that_nobody_closes_ends_quietly_with_its_program(cluster: Links) -> None:
+    program = "import gc, kvstore, sys; db = kvstore.connect(sys.argv[1]); db.watch('x/').next(0.01); gc.collect()"
+    ended = subprocess.run([sys.executable, "-c", program, cluster.url("n1")], capture_output=True, check=True)
+    assert ended.stderr == b""
