@@ -36,7 +36,8 @@ async def delete(store: Store, prefix: str, terms: Terms, progress: Progress | N
             if not total:
                 raise
             total += error.fields.get("deleted", 0)
-            detail = f"{total:,} keys are deleted, and others may be left ({error.code}). Delete the prefix again."
+            detail = f"{total:,} keys are deleted, and others may be left ({error.code}). Delete the prefix again"
+            detail += "." if terms.idempotency_key is None else ", under another idempotency key."
             raise OutcomeUnknown(detail, deleted=total) from error
         total += more
         if progress is not None:

@@ -33,6 +33,7 @@ from kvstore.http.dispatch import Visit
 from kvstore.paths import RANDOM_KEY
 
 ASK_AGAIN = "It may be applied, now or later: send the same again, with the same Idempotency-Key, to find out."
+KEPT = " This answer is kept for its idempotency key: to have the request run again, give it another."
 LOOK_S, INSIST_S = 0.05, 0.25
 """Between two looks at a note, and between two tries to end one."""
 _KEY = re.compile("[ -~]{1,255}")
@@ -146,15 +147,19 @@ class _Memory:
 
     async def keep(self, serve: Serve) -> Answer:
         """Runs it."""
+        has_timed_out = False
         try:
             answer = await serve(self._visit)
         except KvstoreError as refusal:
+            has_timed_out = refusal.code == "timeout"  # of a read, before anything was changed
+            if refusal.code == "outcome-unknown":
+                refusal.detail += KEPT
             answer = self._visit.failed(refusal)
         except ConnectionError:  # its client has gone, and what was granted is given back
             self._end(None, self._claimed)
             raise
         note = _Note(self._fingerprint, self._running.run, answer.status, answer.headers, zlib.compress(answer.body, 1))
-        ending = self._end(None if answer.status in _WORTH_ANOTHER_TRY else note, self._claimed)
+        ending = self._end(None if has_timed_out or answer.status in _WORTH_ANOTHER_TRY else note, self._claimed)
         await asyncio.wait([ending], timeout=self._visit.choice.timeout_s)
         return answer
 

@@ -92,7 +92,7 @@ class Connections:
         """With user and password, for a proxy that asks for them: they take the place of the token."""
         self.endpoints = tuple(self._urls)
         credentials.check(self.endpoints)
-        self._credentials = credentials
+        self.credentials = credentials
         self._let_go: Callable[[], object] = lambda: None
 
     def open(self) -> None:
@@ -118,6 +118,10 @@ class Connections:
             await self._session.close()
         else:
             self._let_go()
+
+    def takes_token(self, endpoint: str) -> bool:
+        """Else its address has a user and a password."""
+        return self._urls.get(endpoint, endpoint) == endpoint
 
     async def ask(
         self,
@@ -162,12 +166,12 @@ class Connections:
     ) -> AbstractAsyncContextManager[aiohttp.ClientResponse]:
         """Any request, once, whose answer the caller reads. Raises what aiohttp does, too."""
         url = self._urls.get(endpoint, endpoint)
-        who = self._credentials.headers() if with_token and url == endpoint else {}
+        who = self.credentials.headers() if with_token and self.takes_token(endpoint) else {}
         return self._session.request(
             method,
             URL(url + target, encoded=True),
             headers={**_PLAIN, **who, **_current_trace(), **headers},
-            ssl=self._credentials.context() if url.startswith("https:") else True,
+            ssl=self.credentials.context() if url.startswith("https:") else True,
             data=body or None,
             timeout=limits,
             allow_redirects=False,

@@ -306,9 +306,12 @@ class _Tries:
         self._unanswered: dict[str, str] = {}
         """Why, by endpoint."""
         self._error: KvstoreError | None = None
-        self._was_lost = False
-        self._key: str | None = None
+        self._key = request.idempotency_key
         """The idempotency key that the try bears. Once one was lost, all are sent as that was."""
+        self._was_lost = (self._key or "").startswith(RANDOM_KEY) and not request.is_key_optional
+        """From the start where the caller gives a random key: he has it from an OutcomeUnknown."""
+        self._who = connections.credentials.headers() if self._key else {}
+        """Keys are each token's own: with one that was renewed meanwhile the write would be applied again."""
         self._route = nodes.route_of(request)
 
     async def run(self) -> NodeAnswer:
@@ -433,13 +436,15 @@ class _Tries:
         if self._key:
             query["idempotency"] = "auto" if self._key.startswith(RANDOM_KEY) else "required"
             headers = {**headers, "Idempotency-Key": self._key}
+            headers |= self._who if self._connections.takes_token(endpoint) else {}
         if token:
             headers = {**headers, "KV-New-Token": token}
         if request.ttl_s is not None:  # in coarse steps: nodes remember the queries that they have parsed
             spent_s = 0 if self._key else int((self._now_s() - self._began_s) * 10) / 10  # a key names one request
             query["ttl"] = duration_text(max(request.ttl_s - spent_s, min(request.ttl_s, TTL_S_MIN)))
         if request.is_timed:
-            query["timeout"] = _node_timeout(min(left_s, self._timeout_s))
+            runs_once = self._key and request.path in (BATCH, LISTING)  # the next try only waits for this one's answer
+            query["timeout"] = _node_timeout(min(self.end_s - self._now_s() if runs_once else left_s, self._timeout_s))
         target = f"{request.path}?{urlencode(query, quote_via=quote)}" if query else request.path
         wait_left_s = max(left_s - self._timeout_s, min(request.wait_s, 0.0))
         body = request.body if isinstance(request.body, bytes) else request.body(wait_left_s)
@@ -452,7 +457,8 @@ class _Tries:
         if isinstance(error, OutcomeUnknown):
             self._was_lost, may_go_on = True, request.may_repeat or self._key is not None
         if self._is_in_doubt:
-            if isinstance(error, ConditionFailed) or is_replay or error.fields.get("interrupted"):
+            is_final = is_replay or error.fields.get("interrupted") or error.code == "idempotency-key-reused"
+            if isinstance(error, ConditionFailed) or is_final:
                 raise error
             if not may_go_on and not refuses_key(error):
                 raise self._still_unknown(error) from error

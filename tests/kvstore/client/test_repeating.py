@@ -2,11 +2,25 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import pytest
 
 import kvstore
 from kvstore.client.over_http import nodes as asking
-from tests.kvstore.client.misbehaving import UNAVAILABLE, UNKNOWN, WRITTEN, Deed, HangsUp, Node, name_of, nodes, problem
+from kvstore.durations import seconds_of
+from tests.kvstore.client.misbehaving import (
+    UNAVAILABLE,
+    UNKNOWN,
+    WRITTEN,
+    Deed,
+    HangsUp,
+    Node,
+    Says,
+    name_of,
+    nodes,
+    problem,
+)
 
 TAKES_NO_KEY = problem(400, "bad-parameter", parameter="idempotency")
 
@@ -90,6 +104,36 @@ async def test_a_lock_that_may_be_held_by_a_lost_try_is_not_called_anothers() ->
             await client.lock("l", wait=0).acquire()
     first, given_back, second = (one.headers for one in node.heard)
     assert first["KV-New-Token"] == given_back["KV-Lock-Token"] != second["KV-New-Token"]
+
+
+async def test_a_repetition_that_is_refused_leaves_the_first_call_unknown() -> None:
+    node = Node(problem(422, "idempotency-key-reused"), UNAVAILABLE)
+    async with nodes(node) as urls, kvstore.connect(urls) as client:
+        with pytest.raises(kvstore.BadRequest):
+            await client.incr("other", idempotency_key="kv-auto-1")
+        with pytest.raises(kvstore.OutcomeUnknown) as caught:
+            await client.incr("k", idempotency_key="kv-auto-1", timeout=0.2)
+    assert caught.value.idempotency_key == "kv-auto-1"
+
+
+async def test_a_write_is_sent_again_with_the_token_that_its_key_belongs_to(tmp_path: Path) -> None:
+    def renew(_: object) -> Deed:
+        file.write_text("n" * 33)
+        return HangsUp()
+
+    (file := tmp_path / "token").write_text("o" * 32)
+    node = Node(renew, WRITTEN)
+    async with nodes(node) as urls, kvstore.connect(urls, token_file=file, timeout=30) as client:
+        await client.put("k", "v")
+        await client.put("k", "v")
+    assert [one.headers["Authorization"][-1] for one in node.heard] == ["o", "o", "n"]
+
+
+async def test_a_batch_runs_once_and_so_has_all_of_its_time() -> None:
+    node = Node(Says(200, {"results": [UNAVAILABLE.body]}, {"KV-Receipt": "n=3"}))
+    async with nodes(node) as urls, kvstore.connect(urls, timeout=60) as client:
+        await client.batch([kvstore.Delete("k")])
+    assert seconds_of(node.heard[0].query["timeout"]) > 45
 
 
 async def test_a_weak_write_bears_none() -> None:
