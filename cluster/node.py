@@ -251,9 +251,11 @@ class ClusterNode:
         self.anti_entropy = AntiEntropy(parts, anti_entropy_interval_s, self.floor_member.adopt)
         self.floors = Floors(parts, self.anti_entropy.comparing, purge_after_s, clock_offset_max_s)
         self._pace, above_all = Pace(clock, move_bytes_per_s), partial(self.recollection.rounds.above_all, margin=False)
-        self.mover = Mover(parts, self.register, self._pace, self.hints, self.merge_back, above_all)
-        self.admin = Admin(parts, self.register, self.mover, self.learn)
         self.watches = Watches(Asking(parts, self.coordinator.read), self.recollection.boot, purge_after_s)
+        self.mover = Mover(
+            parts, self.register, self._pace, self.hints, self.merge_back, above_all, self.watches.are_behind
+        )
+        self.admin = Admin(parts, self.register, self.mover, self.learn)
         self.replica.states.on_accepted = self.watches.log.add
 
     def measure_by(
@@ -311,7 +313,7 @@ class ClusterNode:
         if topology.sets != before.sets or topology.leaving != before.leaving:
             self.hints.address_anew()
         self.register.entered()
-        self.watches.log.entered()
+        self.watches.entered()
         self.mover.entered()
         self._heartbeats.beat_all()
 

@@ -46,8 +46,10 @@ class Mover:
         hints: Hints,
         merge_back: MergeBack,
         above_all: Callable[[], int],
+        are_watches_behind: Callable[[], bool],
     ) -> None:
         """above_all(): no ballot that was given out up to now is above this one."""
+        self._are_watches_behind = are_watches_behind
         self._parts, self._register, self._pace, self._above_all = parts, register, pace, above_all
         self._hints, self._merge_back, self._now_s = hints, merge_back, parts.context.clock.monotonic_s
         self.holdings = Holdings(parts, pace)
@@ -95,11 +97,12 @@ class Mover:
 
     def _reported(self, topology: Topology, request: Report) -> Reported:
         parts, stream = self._parts, self._stream
+        is_quiet = all(conversation.epoch >= topology.epoch for conversation in parts.context.sweeper)
         return Reported(
             fitness=parts.fitness.bars,
             is_voting=not self._register.is_forgotten,
             is_tidy=self._shedding is None or self._shedding.done(),
-            is_quiet=all(conversation.epoch >= topology.epoch for conversation in parts.context.sweeper),
+            is_quiet=is_quiet and not self._are_watches_behind(),
             unreached=[slot for slot in topology.by_slot if not parts.context.transport.is_alive(slot)],
             owes=self._owes(topology, request) if parts.slot in topology.leaving else 0,
             shares=stream.shares if stream else {},

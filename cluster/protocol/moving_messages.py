@@ -93,7 +93,7 @@ class Reported(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=54):
     is_tidy: bool
     """Nothing is left of partitions that it does not hold."""
     is_quiet: bool
-    """No request of an earlier epoch is under way here."""
+    """No request of an earlier epoch is under way here, and no watch depends on the replicas of one."""
     unreached: list[int]
     """The members that don't seem alive from here."""
     owes: int

@@ -83,13 +83,22 @@ class Feed:
         """What expires there from that moment on is to be an event."""
         self._expiries.search([prefix], from_ms)
 
+    def entered(self) -> None:
+        """There is a new topology."""
+        self._following.entered()
+
+    @property
+    def epoch(self) -> int:
+        """The earliest of whose replicas it still has to hear."""
+        return self._following.topology.epoch
+
     def id(self) -> str:
         """Of all that was told so far."""
         positions = {}
         for slot, log in self._following.unbroken().items():
             oldest = next(iter(self._by_log[slot]), None)
             positions[slot] = log.boot, log.position if oldest is None else min(log.position, oldest.position)
-        return str(Cursor(self._following.topology.epoch, self._expiries.done_ms, positions))
+        return str(Cursor(self.epoch, self._expiries.done_ms, positions))
 
     async def run(self) -> None:
         """Does what is a matter of time."""
@@ -111,6 +120,8 @@ class Feed:
         now_s = self._asking.now_s()
         if self._joining or self.audience.by_prefix:
             self._needed_s = now_s
+        if self._asking.parts.slot not in self._asking.parts.topology().by_slot:
+            return "this node is no member of its cluster any more"
         if now_s - BLIND_S > min(max(self._began_s, self._following.known_s), self._expiries.failing_since_s or now_s):
             return TOO_FEW
         if not self._asking.parts.context.roster.is_clock_right:

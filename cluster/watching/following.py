@@ -70,6 +70,10 @@ class Following:
                 while any(one.until_s < wanted_s or one.since_s > self.known_s for one in others):
                     await self._advanced.wait()
 
+    def entered(self) -> None:
+        """There is a new topology. Those who leave have to tell of the last one while they still can be asked."""
+        self._advance()
+
     def _hurry(self) -> float:
         """Has all asked anew, for an answer at once; the time."""
         self._wanted_s = self._asking.now_s()

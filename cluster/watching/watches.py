@@ -27,6 +27,17 @@ class Watches:
         self.resuming = asyncio.Semaphore(RESUMING_AT_ONCE)
         self._feed: Feed | None = None
 
+    def entered(self) -> None:
+        """There is a new topology."""
+        self.log.entered()
+        if self._feed is not None and self._feed.why_over is None:
+            self._feed.entered()
+
+    def are_behind(self) -> bool:
+        """Whether this node's watchers still depend on the replicas of an earlier epoch."""
+        feed = self._feed
+        return feed is not None and feed.why_over is None and feed.epoch < self.asking.parts.topology().epoch
+
     async def answer(self, request: Follow | AskExpiring, respond: Respond, token: int) -> None:
         """What a node with watchers asks."""
         if isinstance(request, Follow):

@@ -154,6 +154,20 @@ def test_the_page_shows_a_prefix_live(cluster: Links, db: kvstore.Client, tmp_pa
             assert ["<b>é</b>"] in tables
 
 
+def test_a_stream_goes_on_where_its_node_stays_and_ends_where_it_leaves(tmp_path: Path) -> None:
+    with (
+        ClusterHarness(tmp_path) as nodes,
+        kvstore.connect(nodes.url("n1"), timeout=30) as db,
+        watching(nodes, "n1", "") as staying,
+        watching(nodes, "n3", "") as leaving,
+    ):
+        epoch = do(Cli(nodes.endpoints), "leave n2", "leave n3", "commit")["epoch"]
+        db.put("after", "")
+        event = next(staying)
+        assert (event["key"], event["id"].partition("-")[0]) == ("after", f"{epoch:x}"), "it needs nobody who has left"
+        assert list(leaving) == []
+
+
 def test_tokens_restarts_and_a_new_member(tmp_path: Path) -> None:
     (tmp_path / "root").write_text(ROOT)
     with (
