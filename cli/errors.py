@@ -59,7 +59,7 @@ CODE_OF_ERROR: tuple[tuple[type[errors.KvstoreError], ExitCode], ...] = (
 
 def exit_code_of(error: errors.KvstoreError) -> ExitCode:
     """The exit code that an error of the client becomes."""
-    if error.code == "not-found":
+    if error.code == "not-found" and not _is_unknown_path(error):
         return ExitCode.NOT_FOUND
     if isinstance(error, errors.BadRequest) and error.code == f"status-{error.status}":  # no node's: it would say why
         return ExitCode.UNREACHABLE
@@ -68,10 +68,17 @@ def exit_code_of(error: errors.KvstoreError) -> ExitCode:
     return next((code for kind, code in CODE_OF_ERROR if isinstance(error, kind)), ExitCode.UNEXPECTED)
 
 
+def _is_unknown_path(error: errors.KvstoreError) -> bool:
+    """Nodes tell that from a missing key by their words alone."""
+    return error.code == "not-found" and error.detail.startswith("Nothing is served under this path")
+
+
 def advice_on(error: errors.KvstoreError) -> str:
     """What to do about it on the command line; empty where the error says all."""
     if isinstance(error, errors.NotAllowed) and error.status not in (403, None):  # without one it is an engine's
         return GIVE_A_TOKEN
+    if _is_unknown_path(error):
+        return "nothing was done: the node runs an older version than this command; upgrade all nodes"
     if exit_code_of(error) is ExitCode.UNREACHABLE and not re.search("certificate|TLS|HTTPS", error.detail):
         return "name others with --endpoints, or start some on this machine: kvstore dev"
     return ""

@@ -496,7 +496,9 @@ class _Incoming(FramedConnection):
             self._peer = greeting.identity.name
             self.check_certificate(self._peer)
             mine = home.identity()
-            reason = mismatch(mine, greeting.identity)
+            reason, topology = mismatch(mine, greeting.identity), home.topology()
+            if reason is not None and not topology.epoch and len(topology.members) == 1:
+                reason = "it was started with --join, and has not heard of its admission yet"
             if reason is None and greeting.dialled != mine.name:
                 reason = f"it dialled {greeting.dialled}, but this is {mine.name}"
             if reason is not None and greeting.dialled != ANYBODY:

@@ -94,6 +94,9 @@ class _Knock(FramedConnection):
                     raise ProtocolError(WRONG_SECRET)
                 self._is_proved, self.frame_bytes_max = True, FRAME_BYTES_MAX
                 self.send_frame(encode_greeting(Proof(prove(self._secret, "dialler", *said), peer=self._waits_at)))
+            case Rejected(reason) if not self._is_proved and reason.startswith("it belongs to another cluster"):
+                # Later versions ask of who knocks only for the secret at this point.
+                self.fail("it runs a version whose members are fixed; upgrade all nodes first")
             case Rejected(reason, topology):
                 settle(
                     self.told, decode_topology(topology) if topology and self._is_proved else f"it refused: {reason}"

@@ -94,6 +94,12 @@ def test_the_release_is_upgraded_and_taken_back_until_members_change(cluster: Mi
     cluster.swap("n2")
     older_first = Cli(cluster.endpoints[::-1])
     assert older_first("backup", str(cluster.folder / "backup")).code == older_first("trace", "old/weak").code == 0
+    touched = Cli([cluster.url("n3")])("touch", "old/weak", "--ttl", "1h")
+    assert (touched.code, "older version" in touched.err) == (2, True), "3 would say that the key has no value"
+    joining = cluster.add("n3")
+    wait_until(lambda: "members are fixed" in str(cluster.unready_because(joining)), "the new node to say why it waits")
+    cluster.kill(joining)
+    cluster.names.remove(joining)
     staged = cluster.change("POST", "replicas", replicas=2)
     refused = cluster.change("POST", "commit") if staged.status == 200 else staged
     assert refused.status == 409, refused
@@ -138,4 +144,4 @@ def read_every_kind(cluster: MixedCluster, name: str) -> list[object]:
         found = [client.get(entry.key) for entry in client.list("old/")]
         values = [(one.key, one.value, one.version, one.content_type, one.expires_in is None) for one in found if one]
         assert len(values) == 3
-        return [*values, client.vote("old/vote", "second").value]
+        return [*values, client.vote("old/vote", "second").winner]
