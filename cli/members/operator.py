@@ -52,9 +52,15 @@ class Operator:
         found = await self._plan_or_change()
         if isinstance(found, Progress):
             return await self._pick_up(found)
-        for warning in found.warnings:
-            note(f"warning: {warning}")
-        await ending.change("the commit", _settled(lambda: self._begin(found, plan_id or found.id)))
+        try:
+            await self._commit(found, plan_id)
+        except ConditionFailed:
+            # The same steps make another plan once a member that leaves has come back, or has fallen silent.
+            now = None if plan_id else await self._plan_or_change()
+            if not isinstance(now, Plan) or (now.epoch, now.steps) != (found.epoch, found.steps) or now.id == found.id:
+                raise
+            note("the members that answer are others than a moment ago; the plan is made anew")
+            await self._commit(now, None)
         note(f"committed: {', '.join(found.steps)}")
         return await self._see_through(found.epoch + 1)
 
@@ -86,9 +92,10 @@ class Operator:
         loss = await self._members.post(RECOVER, Loss)
         if not accepts:
             show_loss(loss, self._output)
+            way_back = f"{', '.join(loss.forgotten)} can be started again"
             raise CommandFailed(
-                f"nothing was changed. If {', '.join(loss.forgotten)} can be started again, do that: nothing is lost. "
-                f"If not: kvstore cluster recover --accept-data-loss --loss {loss.id}",
+                f"nothing was changed. If {way_back if loss.forgotten else 'the lost folders can be put back'}, do "
+                f"that: nothing is lost. If not: kvstore cluster recover --accept-data-loss --loss {loss.id}",
                 ExitCode.USAGE,
             )
         recovery = self._members.post(RECOVER, Loss, accept_data_loss=True, loss_id=loss_id or loss.id)
@@ -108,6 +115,11 @@ class Operator:
             if (now := await self._progress()).change > before.change:
                 return now
             raise
+
+    async def _commit(self, plan: Plan, plan_id: str | None) -> None:
+        for warning in plan.warnings:
+            note(f"warning: {warning}")
+        await ending.change("the commit", _settled(lambda: self._begin(plan, plan_id or plan.id)))
 
     async def _begin(self, plan: Plan, plan_id: str) -> None:
         """May be repeated: the id is of one epoch. Where an earlier try or another person has begun it, all is well."""

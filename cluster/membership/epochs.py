@@ -179,7 +179,8 @@ class _Draft:
         if name in self._before:
             raise Impossible(
                 f"{name} is a member already. If it has lost its folder, start it with an empty one and --join: it "
-                "learns all anew by itself"
+                f"learns all anew by itself. If it is at another address than {self._before[name].peer} now, also "
+                f"commit `kvstore cluster address {name} HOST:PORT`"
             )
         if name in self.members:
             raise Impossible(f"{name} joins by a step that is staged")

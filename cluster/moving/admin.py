@@ -92,7 +92,7 @@ class Admin:
             if move is not None and move.number > topology.epoch + 1:
                 raise ChangeUnknown(
                     "A later change has begun meanwhile, and this node can't tell whether this one came before it. "
-                    "`kvstore cluster` shows the members as they are now"
+                    "`kvstore status` shows the members as they are now"
                 )
         raise ChangeRefused("The plan is another one by now, and this one was not committed; look at it again")
 

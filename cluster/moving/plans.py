@@ -12,6 +12,8 @@ from kvstore.cluster.membership.epochs import remains
 from kvstore.cluster.membership.topology import Move, Topology
 from kvstore.cluster.moving.outcomes import Loss, Plan, Share, Transfer
 from kvstore.cluster.protocol.moving_messages import Weighed
+from kvstore.cluster.protocol.room import TOKENS_KEY
+from kvstore.storage.keyspace import partition_of
 
 
 def id_of(*decisive: object) -> str:
@@ -134,6 +136,16 @@ def loss_of(before: Topology, forced: Topology, whole: Collection[int]) -> Loss:
             f"{len(behind)} of {before.partitions} partitions have only a minority of their copies left: acknowledged "
             "writes and deletions that these had not got are lost, at any level, and a lock may be granted that "
             "somebody still holds"
+        )
+    if left:
+        warnings.append(
+            "a transaction with keys in those partitions may be left half applied, and a request may be applied again "
+            "when it is repeated with its idempotency key"
+        )
+    if partition_of(TOKENS_KEY, before.partitions) in left:
+        warnings.append(
+            "the tokens, if there are any, are in one of them: some or all may be gone, and revoked ones may be valid "
+            "again; look at `kvstore token list` afterwards"
         )
     if forgotten:
         warnings.append(

@@ -65,7 +65,7 @@ def _why_not_ready(topology: Topology, report: Reported, reports: Reports) -> st
     if topology.move is None or topology.move.phase is not Phase.ADMITTING:
         return None
     if not report.is_tidy:
-        return "it drops what is left of partitions that it held before"
+        return "it makes sure that nothing is left in its folder of partitions that it does not hold"
     if unreached := reports.keys() & report.unreached:
         return f"it does not reach {', '.join(topology.names(unreached))}"
     return None

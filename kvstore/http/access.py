@@ -31,6 +31,7 @@ HEADERS_MET_MAX = 10_000
 BEARER, BASIC = (f'WWW-Authenticate: {scheme} realm="kvstore"\r\n' for scheme in ("Bearer", "Basic"))
 HOW = "Send `Authorization: Bearer TOKEN`, or Basic with the token as the password; `kvstore token create` makes one."
 UNCONFIRMED = "this node can't reach a majority of those that keep the tokens, and does not guess which are valid"
+ELSEWHERE = "Ask another node, or use the root token, which needs no majority."
 T = TypeVar("T")
 _Known = tuple[Caller, tuple[str, ...], int, float, int]
 """What was found of some headers, for reads or for writes on the quick lane: who asks, how paths may begin, by which
@@ -199,7 +200,7 @@ class Access:
         if visit.has_read_tokens is None and visit.route is None:
             return ReadTokensFirst(self.keyring.next_reading())
         self.failures["unconfirmed"] += 1
-        return Problem("quorum-unavailable", f"Nothing was done: {UNCONFIRMED}. Ask another node.")
+        return Problem("quorum-unavailable", f"Nothing was done: {UNCONFIRMED}. {ELSEWHERE}")
 
     def _wrong(self, visit: Visit, reason: str, what: str) -> WrongToken:
         self.failures[reason] += 1

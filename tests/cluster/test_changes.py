@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import signal
 import subprocess
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
@@ -90,6 +90,7 @@ def test_from_one_node_to_five_and_back_to_three_while_it_is_written_to(tmp_path
             do(Cli([cluster.url("n2")]), "leave n2", "leave n3", "commit")  # through one that leaves
             strong.wait_acknowledged(3)
 
+        assert "another cluster" not in cluster.log("n1"), "of nodes that were just being admitted"
         assert list(members(Cli([cluster.url("n2")]))) == ["n1", "n4", "n5"]
         with closing(Client(cluster.http_address("n2"))) as left:
             assert [left.call("GET", path).status for path in ("/", "/metrics", "/readyz")] == [200, 200, 503]
@@ -154,6 +155,7 @@ def test_a_node_is_replaced_another_moves_and_a_lost_majority_is_given_up(tmp_pa
         last = Cli([cluster.url("n4")])
         looked = last("cluster", "recover", KVSTORE_ACCEPT_DATA_LOSS="true")
         assert (looked.code, looked.json()["forgotten"]) == (2, ["n1", "n2"])
+        assert all(what in str(looked.json()["warnings"]) for what in ("transaction", "idempotency key", "tokens"))
         assert list(members(last)) == ["n1", "n2", "n4"]
         assert do(last, f"recover --accept-data-loss --loss {looked.json()['id']}")["is_done"]
         assert kept(cluster, "n4") == VALUES
@@ -172,13 +174,14 @@ def test_the_room_of_partitions_that_have_moved_is_given_back(tmp_path: Path) ->
         assert kept(cluster, "n1") == values
 
 
-def test_a_commit_whose_request_and_then_whose_answer_is_lost_is_made_once(tmp_path: Path) -> None:
-    losses = ["request", "answer"]
+@contextmanager
+def through_a_proxy(cluster: ClusterHarness, at_commit: Callable[[], str | None]) -> Iterator[Cli]:
+    """To n1. at_commit() is called before one is passed on, and says whether its "request" or "answer" is lost."""
 
     class Proxy(BaseHTTPRequestHandler):
         def do_GET(self) -> None:
             body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
-            lost = losses.pop(0) if self.path.endswith("commit") and losses else None
+            lost = at_commit() if self.path.endswith("commit") else None
             if lost == "request":
                 return
             with closing(Client(cluster.http_address("n1"))) as node:
@@ -191,13 +194,39 @@ def test_a_commit_whose_request_and_then_whose_answer_is_lost_is_made_once(tmp_p
         def do_POST(self) -> None:
             self.do_GET()
 
-    with ClusterHarness(tmp_path, 1) as cluster, ThreadingHTTPServer(("127.0.0.1", 0), Proxy) as proxy:
+    with ThreadingHTTPServer(("127.0.0.1", 0), Proxy) as proxy:
         Thread(target=proxy.serve_forever, daemon=True).start()
         try:
-            end = do(Cli([f"127.0.0.1:{proxy.server_port}"]), "zone n1 east", "commit")
+            yield Cli([f"127.0.0.1:{proxy.server_port}"])
         finally:
             proxy.shutdown()
+
+
+def test_a_commit_whose_request_and_then_whose_answer_is_lost_is_made_once(tmp_path: Path) -> None:
+    losses = ["request", "answer"]
+    with (
+        ClusterHarness(tmp_path, 1) as cluster,
+        through_a_proxy(cluster, lambda: losses.pop(0) if losses else None) as cli,
+    ):
+        end = do(cli, "zone n1 east", "commit")
     assert (end["state"], end["change"], losses) == ("done", 2, [])
+
+
+def test_a_member_that_leaves_may_come_back_just_as_that_is_committed(tmp_path: Path) -> None:
+    def bring_back() -> None:
+        cluster.cont("n3")
+        wait_until(lambda: state_of_n3() == "alive", "n3 to be heard")
+
+    def state_of_n3() -> str:
+        with closing(Client(cluster.http_address("n1"))) as node:
+            return str(node.call("GET", "/v1/cluster").json()["members"][2]["state"])
+
+    with ClusterHarness(tmp_path) as cluster, through_a_proxy(cluster, bring_back) as cli:
+        do(cli, "leave n3")
+        cluster.stop("n3")
+        wait_until(lambda: state_of_n3() != "alive", "n3 to be missed")
+        ended = cli("cluster", "commit")
+    assert (ended.code, "the plan is made anew" in ended.err) == (0, True), ended.err
 
 
 def test_dev_starts_again_after_one_of_its_nodes_has_left(dev: Dev) -> None:
