@@ -164,7 +164,7 @@ def _as_text(raw: io.FileIO, before: TextIO | None) -> TextIO:
     return io.TextIOWrapper(
         buffered,
         before.encoding,
-        "backslashreplace" if before.errors == "strict" else before.errors,
+        "backslashreplace" if before.errors == "strict" or before.encoding == "ascii" else before.errors,
         line_buffering=before.line_buffering,
         write_through=before.write_through,
     )
