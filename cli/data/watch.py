@@ -6,6 +6,7 @@ import asyncio
 import json
 import os
 import shutil
+import sys
 from collections.abc import Sequence
 
 import click
@@ -44,6 +45,8 @@ def watch_command(
     """
     if command and shutil.which(command[0]) is None:
         raise click.UsageError(f"{command[0]!r} is no program that can be run; write: watch PREFIX -- COMMAND")
+    if sys.argv[-2:] == ["--", prefix] and not command and shutil.which(prefix):
+        note(f"kvstore: {prefix!r} is taken as the prefix; to run it for all keys, write: watch '' -- COMMAND")
 
     async def follow() -> None:
         async with AsyncClient(store_of(choices)) as client:

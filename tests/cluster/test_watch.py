@@ -130,6 +130,11 @@ def test_the_command_shows_events_or_runs_another_for_each(cluster: Links, db: k
             shows.terminate()
             runs.terminate()
     assert cli("watch", "cli/", "--", "no-such-program").code == 2
+    with cli.started("watch", "--", "sh") as mistaken:
+        try:
+            wait_said(mistaken, b"taken as the prefix")
+        finally:
+            mistaken.terminate()
 
 
 @needs_chromium
