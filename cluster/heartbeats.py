@@ -14,7 +14,7 @@ from math import inf
 from kvstore.cluster.link.transport import ask
 from kvstore.cluster.membership.failure_detector import HEARTBEAT_INTERVAL_S
 from kvstore.cluster.membership.fitness import Bar
-from kvstore.cluster.protocol.messages import INSPECTING_PROTOCOL, Alive, Answer, Heartbeat, Respond
+from kvstore.cluster.protocol.messages import PRECEDENCE_PROTOCOL, Alive, Answer, Heartbeat, Respond
 from kvstore.cluster.repair.amnesia.recollection import Recollection
 from kvstore.cluster.repair.parts import Parts
 from kvstore.cluster.wall_watch import WallWatch
@@ -71,7 +71,7 @@ class Heartbeats:
         told, is_noted = recollection.beaten_by(beat), recollection.has_noted(beat.slot)
         wall_ms, sequence, highest = self._clock.wall_ms(), parts.engine.commit_sequence, parts.context.ballots.highest
         recall = recollection.recall(beat)
-        respond(token, Alive(wall_ms, sequence, self._bars, told, highest, is_noted, recall, INSPECTING_PROTOCOL))
+        respond(token, Alive(wall_ms, sequence, self._bars, told, highest, is_noted, recall, PRECEDENCE_PROTOCOL))
 
     def _answered(self, sent_s: float, boot: int, slot: int, answer: Answer) -> None:
         if isinstance(answer, Alive):
@@ -91,7 +91,7 @@ class Heartbeats:
         engine, slot, boot = self._parts.engine, self._parts.slot, self._recollection.boot
         wall_ms = self._clock.wall_ms()
         return Heartbeat(
-            wall_ms, engine.commit_sequence, self._bars, slot, engine.incarnation, boot, INSPECTING_PROTOCOL
+            wall_ms, engine.commit_sequence, self._bars, slot, engine.incarnation, boot, PRECEDENCE_PROTOCOL
         )
 
     @property

@@ -26,10 +26,10 @@ from kvstore.storage.ballot import NONE, Ballot
 from kvstore.storage.engine import ScanEntry
 from kvstore.storage.record import Record
 
-FIXED_PROTOCOL, MOVING_PROTOCOL, EDITING_PROTOCOL, INSPECTING_PROTOCOL = 4, 5, 6, 7
+FIXED_PROTOCOL, MOVING_PROTOCOL, EDITING_PROTOCOL, INSPECTING_PROTOCOL, PRECEDENCE_PROTOCOL = 4, 5, 6, 7, 8
 """Versions of all this: with fixed members; with members that change; with edits, transactions and watches; with
-snapshots, traces and statistics. Each only adds messages, and fields at the end of others, which older nodes pass over;
-its messages go to nobody who has not said that he speaks it."""
+snapshots, traces and statistics; with primaries that heed a transaction's precedence. Each only adds messages, and
+fields at the end of others, which older nodes pass over; its messages go only to who has said that he speaks it."""
 KEY_BYTES_MAX = 1_024
 """Applications and peers are held to it. A key stands in the request line, three characters a byte when escaped: two
 of them fit aiohttp's 8,190."""

@@ -30,6 +30,7 @@ from kvstore.cluster.protocol.intents import (
 )
 from kvstore.cluster.protocol.messages import (
     EDITING_PROTOCOL,
+    PRECEDENCE_PROTOCOL,
     AskRunning,
     Change,
     Outcome,
@@ -107,11 +108,11 @@ class Transactions:
                 return refusal
         return None
 
-    def older_members(self) -> list[int]:
-        """Those that would show an intent as a value, as far as this node has heard."""
+    def older_members(self, protocol: int = EDITING_PROTOCOL) -> list[int]:
+        """Those that don't speak it, as far as this node has heard: by default, who would show an intent as a value."""
         said, is_alive = self._context.roster.protocols, self._context.transport.is_alive
         members = self._parts.topology().by_slot
-        return [slot for slot in members if (said[slot] < EDITING_PROTOCOL if slot in said else is_alive(slot))]
+        return [slot for slot in members if (said[slot] < protocol if slot in said else is_alive(slot))]
 
     async def _edit(self, key: bytes, edit: Edit, needed: int, deadline_s: float) -> TransactionOutcome:
         outcome = await self._submit(key, edit, needed, deadline_s)
@@ -141,8 +142,8 @@ class Transactions:
         keys = {key for key, _ in request.edits}
         while self._now_s() < _locked_by_s(member):
             way = self._ways.of(keys, failures)
-            if way is Way.WITH_PRECEDENCE and self._why_unavailable(request, PRECEDENCE) is not None:
-                way = Way.IN_ORDER
+            if way is Way.WITH_PRECEDENCE and not self._can_have_precedence(request):
+                way = Way.IN_ORDER if failures else Way.AT_ONCE
             outcome = await self._attempt(partial(transaction.Transaction, request), member, way)
             if outcome != BUSY:
                 return outcome
@@ -150,6 +151,10 @@ class Transactions:
                 await asyncio.sleep(PAUSE_S * self._context.random.random())
             failures += 1
         return BUSY
+
+    def _can_have_precedence(self, request: TransactionRequest) -> bool:
+        """At an older primary nobody would give way to it, and they would wait in a circle."""
+        return not self.older_members(PRECEDENCE_PROTOCOL) and self._why_unavailable(request, PRECEDENCE) is None
 
     async def _attempt(
         self, make: Callable[[Attempt, transaction.Propose], transaction.Transaction], terms: Member, way: Way

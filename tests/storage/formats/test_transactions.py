@@ -1,4 +1,4 @@
-"""What protocol 6 has added, on the wire and in the values of records: later versions must read it."""
+"""What protocols 6 and 8 have added, on the wire and in the values of records: later versions must read it."""
 
 from __future__ import annotations
 
@@ -12,7 +12,9 @@ from kvstore.cluster.protocol import edits, intents
 from kvstore.cluster.protocol import watch_messages as watch
 from kvstore.cluster.protocol.messages import AskRunning, Forward, Forwarded, Running
 from kvstore.cluster.requests import Fence
+from kvstore.cluster.transactions.precedence import PRECEDENCE
 from kvstore.embedded.file_store import FileStore
+from kvstore.paths import RANDOM_KEY
 from kvstore.sessions import Versions
 from kvstore.storage.ballot import unix_ms_of
 from kvstore.storage.record import Record
@@ -67,6 +69,11 @@ def test_intents_and_decisions_are_read_as_they_were_written() -> None:
     assert found == intents.Intent(ATTEMPT, version=3, before=OLD, after=NEW)
     found = intents.decision_of(Record(3, 3, False, decision))
     assert found == intents.Decision(VERDICT, aborted=(4,), kept_until_ms=5, is_needed=True)
+
+
+def test_precedence_and_random_keys_are_known_by_what_they_always_were() -> None:
+    numbers = [intents.Attempt(b"r", number, 0, 0).has_precedence for number in (6, 7)]
+    assert (numbers, PRECEDENCE, RANDOM_KEY) == ([False, True], b"\0precedence", "kv-auto-")
 
 
 def test_a_session_is_read_as_it_was_written() -> None:
