@@ -69,7 +69,7 @@ class Heartbeats:
         self._beaten_by_s[beat.slot], self._bars_heard[beat.slot] = self._clock.monotonic_s(), beat.fitness
         self._note(beat.slot, beat.protocol)
         told, is_noted = recollection.beaten_by(beat), recollection.has_noted(beat.slot)
-        wall_ms, sequence, highest = self._clock.wall_ms(), parts.engine.commit_sequence, parts.context.ballots.highest
+        wall_ms, sequence, highest = self._clock.wall_ms(), recollection.sequence, parts.context.ballots.highest
         recall = recollection.recall(beat)
         respond(token, Alive(wall_ms, sequence, self._bars, told, highest, is_noted, recall, PRECEDENCE_PROTOCOL))
 
@@ -88,11 +88,9 @@ class Heartbeats:
         self._roster.told(slot, self._bars_heard[slot] | self._wall_watch.seen(slot))
 
     def _beat(self) -> Heartbeat:
-        engine, slot, boot = self._parts.engine, self._parts.slot, self._recollection.boot
-        wall_ms = self._clock.wall_ms()
-        return Heartbeat(
-            wall_ms, engine.commit_sequence, self._bars, slot, engine.incarnation, boot, PRECEDENCE_PROTOCOL
-        )
+        boot, sequence = self._recollection.mark()
+        slot, incarnation = self._parts.slot, self._parts.engine.incarnation
+        return Heartbeat(self._clock.wall_ms(), sequence, self._bars, slot, incarnation, boot, PRECEDENCE_PROTOCOL)
 
     @property
     def _bars(self) -> Bar:

@@ -77,6 +77,8 @@ class Recollection:
         if noted := engine.facts.get(UNVERIFIED_FROM):
             began_with = min(began_with, int(noted))
         commits.set_fact(UNVERIFIED_FROM, str(began_with).encode())
+        self._unverified_from: int | None = began_with
+        """Until the disk knows that this run is verified, or it recovers."""
         self.verification = Verification(
             parts.slot,
             lambda: {*topology().electorate, parts.slot},
@@ -162,7 +164,12 @@ class Recollection:
 
     def mark(self) -> tuple[int, int]:
         """What each frame of replies says of this node: its boot, and how far it has committed."""
-        return self.boot, self._engine.commit_sequence
+        return self.boot, self.sequence
+
+    @property
+    def sequence(self) -> int:
+        """How far others are told that it has committed: never beyond what its next run would begin with."""
+        return self._engine.commit_sequence if self._unverified_from is None else self._unverified_from
 
     # -- where it stands ---------------------------------------------------------------------------------------
 
@@ -183,16 +190,20 @@ class Recollection:
             if not self._fitness.bars & Bar.RECOVERING:
                 self._begin_recovery()
         elif is_unverified and standing is Standing.WHOLE:
-            # On disk first: else others could come to remember more than the next run would begin with, which costs a
-            # recovery. On a full disk that may take for ever, nothing is committed meanwhile, and reading is to go on.
+            # On disk first, before all that it votes for: see `sequence`. On a full disk that may take for ever,
+            # nothing is committed meanwhile, and reading is to go on.
             if not self._is_noting:
                 self._is_noting = True
                 self._note_place()
-                self._commits.when(self._commits.set_fact(UNVERIFIED_FROM, b""), self._take_part)
+                self._commits.when(self._commits.set_fact(UNVERIFIED_FROM, b""), self._verified)
             elif self._commits.held_up_by:
                 self._take_part()
         elif is_unverified and standing is Standing.UNVERIFIED:
             self._fitness.bar(Bar.UNVERIFIED, self.verification.question)
+
+    def _verified(self) -> None:
+        self._unverified_from = None
+        self._take_part()
 
     def _take_part(self) -> None:
         if self.verification.standing is Standing.WHOLE and self._fitness.bars & Bar.UNVERIFIED:
@@ -200,6 +211,7 @@ class Recollection:
             self._on_changed()
 
     def _begin_recovery(self) -> None:
+        self._unverified_from = None
         self._on_lost()
         self.rounds.pass_own()
         # What it remembers of the others is as old as the rest: it must not be held against them once it is whole.
