@@ -15,6 +15,7 @@ import sys
 import tomllib
 import urllib.request
 import venv
+import zipfile
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -65,16 +66,31 @@ with http.server.HTTPServer(("127.0.0.1", 0), Stranger) as server:
 
 
 @pytest.fixture(scope="module")
-def archives(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The folder with the source archive, and the wheel that was made of it."""
-    folder = tmp_path_factory.mktemp("archives")
-    copy = folder / "source"
+def source(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A copy of the source as a zip or Git on Windows leaves it: each symbolic link is a small text file.
+
+    The copy also has a new subpackage in each top-level folder, which pyproject.toml does not mention.
+    """
+    copy = tmp_path_factory.mktemp("source")
     tracked = subprocess.run(["git", "ls-files", "-z"], cwd=ROOT, capture_output=True, text=True, check=False).stdout
     for name in filter(None, tracked.split("\0")):  # building writes into the folder that it builds from
         if not name.startswith(("tests/", "docs/")) and (ROOT / name).exists():
             (copy / name).parent.mkdir(parents=True, exist_ok=True)
-            shutil.copy2(ROOT / name, copy / name, follow_symlinks=False)
-    run(sys.executable, "-m", "build", "--outdir", folder, copy)
+            if (ROOT / name).is_symlink():
+                (copy / name).write_text(str((ROOT / name).readlink()))
+            else:
+                shutil.copy2(ROOT / name, copy / name)
+    for name in ("kvstore", *OURS):
+        (copy / name / "added_later").mkdir()
+        (copy / name / "added_later" / "__init__.py").touch()
+    return copy
+
+
+@pytest.fixture(scope="module")
+def archives(source: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The folder with the source archive, and the wheel that was made of it."""
+    folder = tmp_path_factory.mktemp("archives")
+    run(sys.executable, "-m", "build", "--outdir", folder, source)
     return folder
 
 
@@ -175,3 +191,25 @@ def test_the_main_job_beside_a_program_with_modules_of_the_same_names(
     (user_folder / "example.py").write_text(re.sub(r"connect\(\[.*?\]\)", f"connect({nodes})", example))
     run(installed / "python", "example.py", cwd=user_folder)
     assert kvstore("get", "visits") == "1"
+
+
+@pytest.mark.timeout(600)
+def test_the_wheel_has_every_module_and_data_file(source: Path, archives: Path) -> None:
+    expected = {
+        ("" if name == "kvstore" else "kvstore/") + path.relative_to(source).as_posix()
+        for name in ("kvstore", *OURS)
+        for path in (source / name).rglob("*")
+        if path.is_file() and path.suffix not in ("", ".md", ".pyc")
+    }
+    with zipfile.ZipFile(next(archives.glob("*.whl"))) as wheel:
+        assert {name for name in wheel.namelist() if ".dist-info/" not in name} == expected
+
+
+@pytest.mark.timeout(600)
+def test_an_editable_install_needs_no_symbolic_links(source: Path, tmp_path: Path) -> None:
+    venv.create(tmp_path / "environment", with_pip=False)
+    python = tmp_path / "environment" / "bin" / "python"
+    run(sys.executable, "-m", "pip", "--python", python, "install", "-q", "--no-deps", "-e", source)
+    for name in OURS:
+        found = run(python, "-c", f"import kvstore.{name}.added_later as new; print(new.__file__)", cwd=tmp_path)
+        assert Path(found.strip()) == source / name / "added_later" / "__init__.py"
