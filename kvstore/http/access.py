@@ -29,6 +29,11 @@ if TYPE_CHECKING:
 
 HEADERS_MET_MAX = 10_000
 BEARER, BASIC = (f'WWW-Authenticate: {scheme} realm="kvstore"\r\n' for scheme in ("Bearer", "Basic"))
+INVALID_TOKEN, INSUFFICIENT_SCOPE = (
+    f'WWW-Authenticate: Bearer realm="kvstore", error="{error}"\r\n'
+    for error in ("invalid_token", "insufficient_scope")
+)
+"""The challenges of RFC 6750, section 3.1. OAuth libraries read the error code to decide whether to renew a token."""
 HOW = "Send `Authorization: Bearer TOKEN`, or Basic with the token as the password; `kvstore token create` makes one."
 UNCONFIRMED = "this node can't reach a majority of those that keep the tokens, and does not guess which are valid"
 ELSEWHERE = "Ask another node, or use the root token, which needs no majority."
@@ -166,7 +171,7 @@ class Access:
             f"The token {caller.name} lacks the right `{grant.right}` for {what}, and nothing was done. Use one that "
             f"was made with `--allow {grant}`; `kvstore token whoami` shows what this one may."
         )
-        return Problem("forbidden", detail, needs=str(grant))
+        return Problem("forbidden", detail, headers=INSUFFICIENT_SCOPE, needs=str(grant))
 
     def identify(self, visit: Visit) -> Caller:
         """Whose token the request bears, if that is valid now. Raises Problem or ReadTokensFirst."""
@@ -208,8 +213,14 @@ class Access:
 
 
 def _challenge(visit: Visit) -> str:
-    """Basic makes a browser ask for a password, over the head of a page that asks for the token itself."""
-    return BEARER if "X-Requested-With" in visit.head.headers else BEARER + BASIC
+    """Return the WWW-Authenticate lines of a 401 response.
+
+    Only a request that carried a token gets an error code. Basic is not offered to a script in a page, because the
+    browser would open its own password dialog on top of the page's form.
+    """
+    headers = visit.head.headers
+    bearer = INVALID_TOKEN if secret_in(headers.get(hdrs.AUTHORIZATION, "")) else BEARER
+    return bearer if "X-Requested-With" in headers else bearer + BASIC
 
 
 def secret_in(header: str) -> str:

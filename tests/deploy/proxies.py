@@ -23,6 +23,7 @@ AROUND_NGINX = """
 daemon off; master_process off; user %s; pid pid; events {}
 http {
     access_log log;
+    gzip on; gzip_types *; gzip_min_length 1;
     client_body_temp_path t; proxy_temp_path t; fastcgi_temp_path t; uwsgi_temp_path t; scgi_temp_path t;
     include sample;
 }

@@ -201,6 +201,24 @@ def test_keys_come_through_as_they_are(proxy: Door, node: Door) -> None:
     assert node.ask("alice", "GET", path) == (200, "odd")
 
 
+def test_the_etag_of_a_read_satisfies_a_conditional_write(proxy: Door) -> None:
+    """The client accepts compression, and the proxy's main configuration turns it on."""
+    path, page = f"/v1/kv/alice/{next(NUMBERS)}", "<p>A page of some length.</p>" * 20
+    common = {"Authorization": f"Bearer {proxy.tokens['alice']}", "Accept-Encoding": "gzip"}
+
+    def send(method: str, conditions: dict[str, str]) -> tuple[int, str]:
+        body = page if method == "PUT" else None
+        proxy.kept.request(method, path, body, common | conditions | {"Content-Type": "text/html"})
+        response = proxy.kept.getresponse()
+        response.read()
+        return response.status, response.headers["ETag"]
+
+    assert send("PUT", {"If-None-Match": "*"})[0] in (200, 201)
+    _, etag = send("GET", {})
+    assert send("GET", {"If-None-Match": etag})[0] == 304
+    assert [send("PUT", {"If-Match": etag})[0] for _ in range(2)] == [200, 412]
+
+
 def test_who_hangs_up_leaves_the_line_for_a_lock(proxy: Door, node: Door) -> None:
     path, wish = f"/v1/locks/{next(NUMBERS)}", json.dumps({"owner": "a", "ttl": "1h", "wait": "10m"})
     assert node.ask("root", "POST", path, wish)[0] == 201

@@ -89,7 +89,9 @@ async def test_every_route_asks_for_its_right(closed: Node, monkeypatch: pytest.
             closed.backend.seen.clear()
             for status, head, body in await answers(closed, method, path, route, lines):
                 assert status == refused[token] if token in refused else status not in (401, 403), (method, path)
-                assert (b"\r\nWWW-Authenticate: Bearer" in head) is (status == 401)
+                assert (b"\r\nWWW-Authenticate: Bearer" in head) is (status in (401, 403))
+                assert (b'error="invalid_token"' in head) is (status == 401 and bool(token))
+                assert (b'error="insufficient_scope"' in head) is (status == 403)
                 assert status != 403 or not body or json.loads(body)["needs"][:4] in grant
                 assert not token or token.encode() not in head + body
             assert token not in refused or not closed.backend.seen
