@@ -5,12 +5,15 @@ A table at a terminal, JSON when stdout goes anywhere else, unless -o says which
 
 from __future__ import annotations
 
+import codecs
+import errno
 import io
 import json
 import os
 import shutil
 import sys
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from typing import Any, TextIO
 
 _BOLD, _PLAIN = "\x1b[1m", "\x1b[0m"
@@ -36,7 +39,7 @@ def visible(text: str) -> str:
 def show_fields(fields: Row, output: str | None) -> None:
     """One thing and what is known of it."""
     if wants_json(output):
-        print(_json(fields))
+        print(json_text(fields))
     else:
         rows = [{"field": name, "value": value} for name, value in fields.items() if value is not None]
         print_table(rows, ["field", "value"], header=False)
@@ -45,7 +48,7 @@ def show_fields(fields: Row, output: str | None) -> None:
 def show_rows(name: str, rows: Sequence[Row], columns: Sequence[str], output: str | None, **around: Any) -> None:
     """A list of things: a table of `columns`, or a JSON object with all of it under `name` beside `around`."""
     if wants_json(output):
-        print(_json({**around, name: rows}))
+        print(json_text({**around, name: rows}))
     else:
         print_table(rows, columns)
 
@@ -68,7 +71,7 @@ class RowStream:
             print_table(rows, self._columns)
             return
         for row in rows:
-            sys.stdout.write((",\n" if self._shown else f"{self._head}\n") + _json(row))
+            sys.stdout.write((",\n" if self._shown else f"{self._head}\n") + json_text(row))
             self._shown += 1
         sys.stdout.flush()
 
@@ -84,8 +87,17 @@ def write_bytes(value: bytes) -> None:
     sys.stdout.buffer.flush()
 
 
-def _json(value: Any) -> str:
-    return json.dumps(value, ensure_ascii=False)
+def json_text(value: Any) -> str:
+    """Return the value as JSON that stays valid when it is printed to stdout.
+
+    Characters outside ASCII become JSON escapes, unless stdout is UTF-8 and can encode all of them.
+    """
+    if codecs.lookup(sys.stdout.encoding or "ascii").name == "utf-8":
+        with suppress(UnicodeEncodeError):  # a file name that is not UTF-8 holds lone surrogates
+            text = json.dumps(value, ensure_ascii=False)
+            text.encode()
+            return text
+    return json.dumps(value)
 
 
 def print_table(rows: Sequence[Row], columns: Sequence[str], header: bool = True) -> None:
@@ -108,7 +120,7 @@ def _cell(value: Any) -> str:
         return "-"
     if isinstance(value, bool):
         return "yes" if value else "no"
-    return visible(value) if isinstance(value, str) else _json(value)
+    return visible(value) if isinstance(value, str) else json_text(value)
 
 
 class NotShown(Exception):
@@ -116,7 +128,8 @@ class NotShown(Exception):
 
     def __init__(self, reason: OSError) -> None:
         super().__init__(f"the answer can't be written to standard output: {reason.strerror}")
-        self.reader_is_gone = isinstance(reason, BrokenPipeError)
+        is_closed_windows_pipe = sys.platform == "win32" and reason.errno == errno.EINVAL
+        self.reader_is_gone = isinstance(reason, BrokenPipeError) or is_closed_windows_pipe
 
 
 class _Stdout(io.FileIO):
@@ -158,6 +171,8 @@ def prepare_streams() -> None:
 
 def _as_text(raw: io.FileIO, before: TextIO | None) -> TextIO:
     """The stream with the settings that it had. What its encoding lacks is spelled out."""
+    if sys.platform == "win32" and before is not None and before.isatty():
+        return before  # a Windows console needs Python's own stream to show Unicode
     buffered = io.BufferedWriter(raw)
     if not isinstance(before, io.TextIOWrapper):
         return io.TextIOWrapper(buffered)

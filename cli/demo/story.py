@@ -8,7 +8,6 @@ out false.
 from __future__ import annotations
 
 import asyncio
-import json
 import os
 import shutil
 import socket
@@ -23,7 +22,7 @@ from typing import TYPE_CHECKING, TextIO, TypeVar
 
 from kvstore.cli.errors import ExitCode
 from kvstore.cli.local.dev import refuse_busy_ports
-from kvstore.cli.output import note, visible
+from kvstore.cli.output import json_text, note, visible
 from kvstore.local_cluster import Layout, LocalCluster, free_layout, plain_environment
 
 if TYPE_CHECKING:
@@ -132,7 +131,7 @@ class Story:
                 for claim, finding in self._findings.items()
             ]
             told = {"all_seen": not missing, "seconds": round(self.seconds, 1), "claims": claims}
-            print(json.dumps(told, ensure_ascii=False))
+            print(json_text(told))
             return ExitCode.VIOLATION if missing else ExitCode.DONE
         width = max(len(finding.mark) for finding in self._findings.values())
         self._print("")

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import io
 import json
+import sys
 
 import pytest
 
@@ -47,3 +49,17 @@ def test_half_a_stream_is_no_document(capsys: pytest.CaptureFixture[str]) -> Non
 def test_visible() -> None:
     assert visible("a ü🦆") == "a ü🦆"
     assert visible("\x1b]0;title\x07\r\u202e") == r"\x1b]0;title\x07\r\u202e"
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "cp1252", "ascii", "shift_jis"])
+@pytest.mark.parametrize("text", ["Zoë 😀 日本", "file-\udce9"])
+def test_json_is_valid_utf_8_in_any_locale(monkeypatch: pytest.MonkeyPatch, encoding: str, text: str) -> None:
+    printed = io.BytesIO()
+    monkeypatch.setattr(sys, "stdout", io.TextIOWrapper(printed, encoding, "surrogateescape", write_through=True))
+    row = {"key": text}
+    show_fields(row, "json")
+    show_rows("keys", [row], ("key",), "json")
+    with RowStream("keys", ("key",), "json") as rows:
+        rows.add([row])
+    documents = printed.getvalue().decode("utf-8").split("\n", 2)
+    assert list(map(json.loads, documents)) == [row, {"keys": [row]}, {"keys": [row]}]
