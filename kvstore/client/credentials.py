@@ -105,6 +105,10 @@ class Credentials:
             trusted = pem.certificates_pem(*pem.read_certificates(Path(self.ca))).decode() if self.ca else None
             context = ssl.create_default_context(cadata=trusted)
         context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # an authority need not be a root
+        if self.ca:
+            # Python 3.13 turns strict checks on, and they reject an authority without keyUsage, such as one made by
+            # plain `openssl req -x509`. Nodes, curl and older Pythons accept it, and the user has named it.
+            context.verify_flags &= ~ssl.VERIFY_X509_STRICT
         if self.cert:
             with _reading("cert", "key"):
                 chain, key = pem.read_pair(Path(self.cert), Path(self.key or self.cert))

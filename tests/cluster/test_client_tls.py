@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import shutil
+import ssl
+import subprocess
 from collections.abc import Iterator
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -99,3 +103,27 @@ def test_a_watch_is_served_over_tls(node: Closed) -> None:
         assert next(watch).value == bytes(500_000)
     with node.connect(token="wrong") as client, pytest.raises(kvstore.NotAllowed):
         client.watch()
+
+
+@pytest.mark.skipif(shutil.which("openssl") is None, reason="openssl is not installed")
+def test_an_authority_without_key_usage_is_trusted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def as_in_python_3_13(**options: Any) -> ssl.SSLContext:
+        context = create_default_context(**options)
+        context.verify_flags |= ssl.VERIFY_X509_STRICT
+        return context
+
+    create_default_context = ssl.create_default_context
+    monkeypatch.setattr(ssl, "create_default_context", as_in_python_3_13)
+    command = "openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=ours -days 3650 -keyout ca-key.pem -out ca.pem"
+    subprocess.run(command.split(), cwd=tmp_path, capture_output=True, check=True)
+    own = Authority(tmp_path).node("n1")
+    environment = {"KVSTORE_TLS_CERT": str(own.cert), "KVSTORE_TLS_KEY": str(own.key)}
+    nodes = ClusterHarness(tmp_path, 1, replicas=1, environment=environment)
+    try:
+        nodes.spawn("n1")
+        wait_until(lambda: Cli(nodes.endpoints, environment)("health").code == 0, "n1 to be healthy")
+        with kvstore.connect(f"https://{nodes.http_address('n1')}", ca=tmp_path / "ca.pem") as client:
+            client.put("k", "v")
+            assert client.get("k").text == "v"
+    finally:
+        nodes.close()
