@@ -20,7 +20,8 @@ if TYPE_CHECKING:  # this module is there before all others, see cli/main.py
 
     Result = TypeVar("Result")
 
-_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+_SIGNALS = [getattr(signal, name) for name in ("SIGINT", "SIGTERM", "SIGHUP", "SIGBREAK") if hasattr(signal, name)]
+"""Windows has SIGBREAK (Ctrl-Break) and no SIGHUP."""
 _PATIENCE = 2
 """Signals that only cancel: the first ends the work, the second what it still waits for."""
 _SHOW_CURSOR = b"\x1b[?25h"

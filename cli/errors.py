@@ -43,6 +43,13 @@ class CommandFailed(Exception):
         self.code = code
 
 
+def not_on_windows(command: str) -> CommandFailed:
+    """Return the error for a command that needs Linux or macOS."""
+    return CommandFailed(
+        f"`kvstore {command}` needs Linux or macOS. On Windows, run it in WSL or in a container", ExitCode.USAGE
+    )
+
+
 CODE_OF_ERROR: tuple[tuple[type[errors.KvstoreError], ExitCode], ...] = (
     (errors.NoNodeReachable, ExitCode.UNREACHABLE),
     (errors.BadRequest, ExitCode.USAGE),

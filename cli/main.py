@@ -17,10 +17,11 @@ with ending.heeding_signals():  # Ctrl-C may come while the rest is imported
     from click.core import ParameterSource
 
     from kvstore.cli.choices import DEFAULT_ENDPOINTS, Choices
-    from kvstore.cli.errors import CommandFailed, ExitCode, advice_on, exit_code_of, in_words
+    from kvstore.cli.errors import CommandFailed, ExitCode, advice_on, exit_code_of, in_words, not_on_windows
     from kvstore.cli.options import OUTPUTS, credentials_options, file_flag, option
     from kvstore.cli.output import NotShown, note, prepare_streams
     from kvstore.errors import KvstoreError
+    from kvstore.systems import IS_POSIX
 
 COMMANDS = {
     "serve": "kvstore.cli.local.serve",
@@ -60,6 +61,8 @@ COMMANDS = {
 }
 """Which module holds a command, in the order that help shows them."""
 ON_A_FILE_TOO = ("kvstore.cli.data.", "kvstore.cli.locking.", "kvstore.cli.transfer.", "kvstore.cli.health")
+POSIX_ONLY = ("serve", "dev", "demo", "check")
+"""Commands that run a node or open its data directory. Their modules cannot be imported on Windows."""
 
 
 class LazyGroup(click.Group):
@@ -73,9 +76,21 @@ class LazyGroup(click.Group):
         """The command of that name, imported now."""
         if cmd_name not in COMMANDS:
             return None
+        if cmd_name in POSIX_ONLY and not IS_POSIX:
+            return _unavailable(cmd_name)
         command = getattr(importlib.import_module(COMMANDS[cmd_name]), f"{cmd_name}_command")
         assert isinstance(command, click.Command)
         return command
+
+
+def _unavailable(name: str) -> click.Command:
+    """Return a command that accepts any arguments and explains that it does not run on Windows."""
+
+    def refuse() -> None:
+        raise not_on_windows(name)
+
+    settings = {"ignore_unknown_options": True, "allow_extra_args": True}
+    return click.Command(name, settings, refuse, help="Not available on Windows.")
 
 
 @click.group(cls=LazyGroup, context_settings={"help_option_names": ["-h", "--help"]})
@@ -117,7 +132,8 @@ def main() -> int:
 def run() -> int:
     """Runs the command line and returns its exit code."""
     try:
-        result = kvstore.main(prog_name="kvstore", standalone_mode=False)
+        # On Windows, click would otherwise expand *, ~ and %NAME% in keys and values.
+        result = kvstore.main(prog_name="kvstore", standalone_mode=False, windows_expand_args=False)
         sys.stdout.flush()
     except (KeyboardInterrupt, click.Abort):
         return ending.last_words()

@@ -8,6 +8,7 @@ from __future__ import annotations
 import ipaddress
 import os
 import re
+import sys
 from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass
@@ -103,7 +104,11 @@ def path_of(address: str | Iterable[str]) -> str:
     path = first.strip(_AROUND)[len("file:") :]
     if path in ("", "//", ":memory:"):
         raise ValueError(f"{first!r} names no file; write file:PATH, such as file:app.db")
-    return os.path.expanduser(unquote(re.sub("^//(localhost(?=/))?", "", path)) if path.startswith("//") else path)
+    if path.startswith("//"):
+        path = unquote(re.sub("^//(localhost(?=/))?", "", path))
+        if sys.platform == "win32":
+            path = re.sub("^/(?=[A-Za-z]:)", "", path)  # file:///C:/app.db
+    return os.path.expanduser(path)
 
 
 def texts_of(address: str | Iterable[str]) -> list[str]:

@@ -18,35 +18,42 @@ writer, scrub, reader, and engine, which holds them together. DESIGN.md says why
 is in tests/storage/memory_engine.py.
 """
 
-from kvstore.storage.ballot import ballot_of, parse_version, slot_of, unix_ms_of, version_text
-from kvstore.storage.engine import (
-    CUT_SHORT_FACT,
-    Batch,
-    CantMend,
-    CommitFailed,
-    CommitMetDamage,
-    Damaged,
-    DiskFull,
-    Engine,
-    FolderDamaged,
-    FolderLocked,
-    FolderUnusable,
-    HintPage,
-    NotNow,
-    PagesDamaged,
-    Rot,
-    Row,
-    RowPage,
-    ScanEntry,
-    ScanPage,
-    ScrubPage,
-    StorageError,
-    WriteLocked,
-)
-from kvstore.storage.group_commit import GroupCommit
-from kvstore.storage.keyspace import bounds_of, hash_of
-from kvstore.storage.record import Hint, Record, ReplicaState
-from kvstore.storage.sqlite.engine import SqliteEngine
+from __future__ import annotations
+
+import importlib
+from typing import TYPE_CHECKING
+
+# These names are imported on first use. Clients need `ballot` and `record`, and must not load the SQLite engine.
+if TYPE_CHECKING:
+    from kvstore.storage.ballot import ballot_of, parse_version, slot_of, unix_ms_of, version_text
+    from kvstore.storage.engine import (
+        CUT_SHORT_FACT,
+        Batch,
+        CantMend,
+        CommitFailed,
+        CommitMetDamage,
+        Damaged,
+        DiskFull,
+        Engine,
+        FolderDamaged,
+        FolderLocked,
+        FolderUnusable,
+        HintPage,
+        NotNow,
+        PagesDamaged,
+        Rot,
+        Row,
+        RowPage,
+        ScanEntry,
+        ScanPage,
+        ScrubPage,
+        StorageError,
+        WriteLocked,
+    )
+    from kvstore.storage.group_commit import GroupCommit
+    from kvstore.storage.keyspace import bounds_of, hash_of
+    from kvstore.storage.record import Hint, Record, ReplicaState
+    from kvstore.storage.sqlite.engine import SqliteEngine
 
 __all__ = [
     "CUT_SHORT_FACT",
@@ -84,3 +91,13 @@ __all__ = [
     "unix_ms_of",
     "version_text",
 ]
+_MODULES = ("ballot", "keyspace", "record", "engine", "group_commit", "sqlite.engine")
+
+
+def __getattr__(name: str) -> object:
+    if name in __all__:
+        for module_name in _MODULES:
+            module = importlib.import_module(f"{__name__}.{module_name}")
+            if hasattr(module, name):
+                return getattr(module, name)
+    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -102,7 +102,7 @@ async def _replace(path: Path, value: bytes, before: os.stat_result | None) -> N
     try:
         with beside.open("wb") as file:
             if before is not None:
-                os.fchmod(file.fileno(), stat.S_IMODE(before.st_mode))
+                beside.chmod(stat.S_IMODE(before.st_mode))
             file.write(value)
             file.flush()
             os.fsync(file.fileno())

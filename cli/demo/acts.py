@@ -11,6 +11,7 @@ import asyncio
 import json
 import os
 import signal
+import subprocess
 import sys
 import time
 from typing import TYPE_CHECKING, Any
@@ -407,7 +408,12 @@ def _told(holder: NodeProcess, event: str) -> dict[str, Any] | None:
 
 def _is_stopped(holder: NodeProcess) -> bool:
     """Whether it is stopped, by the word of the system."""
-    found = None if holder.pid is None else os.waitid(os.P_PID, holder.pid, os.WSTOPPED | os.WNOHANG | os.WNOWAIT)
+    if holder.pid is None:
+        return False
+    if not hasattr(os, "waitid"):  # macOS before Python 3.13
+        state = subprocess.run(["ps", "-o", "stat=", "-p", str(holder.pid)], capture_output=True, check=False).stdout
+        return state.strip().startswith(b"T")
+    found = os.waitid(os.P_PID, holder.pid, os.WSTOPPED | os.WNOHANG | os.WNOWAIT)
     return found is not None and found.si_status == signal.SIGSTOP
 
 

@@ -5,9 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import sys
-import termios
 import time
-import tty
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 
@@ -19,6 +17,13 @@ from kvstore.cli.output import visible
 from kvstore.cli.top.showing import page
 from kvstore.cli.top.source import Source
 from kvstore.errors import KvstoreError
+from kvstore.systems import IS_POSIX
+
+if IS_POSIX:
+    import termios
+    import tty
+
+QUIT_KEY = "q" if IS_POSIX else "Ctrl-C"
 
 
 async def show_live(source: Source, interval_s: float) -> None:
@@ -35,7 +40,7 @@ async def _draw(source: Source, interval_s: float) -> None:
     shown = page(await source.report(), console.width)
     with console.screen() as screen:
         while True:
-            screen.update(Text(f"kvstore top  {time.strftime('%X')}  q quits", "bold"), shown)
+            screen.update(Text(f"kvstore top  {time.strftime('%X')}  {QUIT_KEY} quits", "bold"), shown)
             await asyncio.sleep(interval_s)
             try:
                 shown = page(await source.report(), console.width)
@@ -46,7 +51,7 @@ async def _draw(source: Source, interval_s: float) -> None:
 @contextmanager
 def _on_q(leave: Callable[[], object]) -> Iterator[None]:
     """Reads single keys meanwhile, where there is a keyboard."""
-    if not sys.stdin.isatty():
+    if not IS_POSIX or not sys.stdin.isatty():
         yield
         return
     keyboard, loop = sys.stdin.fileno(), asyncio.get_running_loop()

@@ -23,18 +23,19 @@ import click
 
 from kvstore.cli.choices import Choices
 from kvstore.cli.ending import run
-from kvstore.cli.errors import CommandFailed, ExitCode, exit_code_of, in_words
+from kvstore.cli.errors import CommandFailed, ExitCode, exit_code_of, in_words, not_on_windows
 from kvstore.cli.opening import for_reading, store_of
 from kvstore.cli.options import DURATION, KEY, LEVELS, choices_options, option, together
 from kvstore.cli.output import note, show_fields, visible, wants_json
 from kvstore.cli.progress import Progress
 from kvstore.cli.transfer.source_folder import SourceFile, Stored, Trouble, files_below, read_file
-from kvstore.cli.transfer.target_folder import TargetFolder
 from kvstore.cluster.workers import work_on_all
 from kvstore.errors import BadRequest, NoNodeReachable, NotAllowed, OutcomeUnknown, ReadFailed, Unavailable
 from kvstore.limits import TTL_S_MIN
+from kvstore.systems import IS_POSIX
 
 if TYPE_CHECKING:
+    from kvstore.cli.transfer.target_folder import TargetFolder
     from kvstore.client.asynchronous import AsyncClient
     from kvstore.client.values import Consistency
 
@@ -108,6 +109,10 @@ def export_command(choices: Choices, /, *, folder: Path, **how: Any) -> int:
     DIR/.kvstore-export: copy it along. Files of other keys stay as they are. Run again after an interruption, it leaves
     alone what already is as it should be. Exit code 1 when keys could not be written.
     """
+    if not IS_POSIX:  # without openat() and O_NOFOLLOW, a key could lead to a file outside the directory
+        raise not_on_windows("export")
+    from kvstore.cli.transfer.target_folder import TargetFolder  # noqa: PLC0415 - it cannot be imported on Windows
+
     with TargetFolder(folder) as target, for_reading(choices) as source:
         report = _transferred("export", source, partial(export_keys, target), **how)
     return _concluded("export", report, choices)

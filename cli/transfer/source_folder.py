@@ -288,9 +288,9 @@ def read_file(folder: Path, file: SourceFile) -> Stored | Trouble:
     """What the file has for its key, or why nothing."""
     try:
         # NOFOLLOW and NONBLOCK: it may have become a link or a pipe since it was listed.
-        descriptor = os.open(folder / file.path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC)
-        with open(descriptor, "rb") as source:
-            if not stat.S_ISREG(os.fstat(descriptor).st_mode):
+        extra = getattr(os, "O_NOFOLLOW", 0) | getattr(os, "O_NONBLOCK", 0)  # Windows has neither
+        with open(folder / file.path, "rb", opener=lambda path, flags: os.open(path, flags | extra)) as source:
+            if not stat.S_ISREG(os.fstat(source.fileno()).st_mode):
                 return Trouble(file.path, "no regular file")
             return Stored(read_limited(source), file.content_type, file.expires_at)
     except OSError as error:

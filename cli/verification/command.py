@@ -9,9 +9,10 @@ import click
 from click.core import ParameterSource
 
 from kvstore.cli.choices import Choices
-from kvstore.cli.errors import CommandFailed, ExitCode
+from kvstore.cli.errors import CommandFailed, ExitCode, not_on_windows
 from kvstore.cli.options import DURATION, NewPath, Read, nodes_options, option, output_option_saying
 from kvstore.cli.verification.verdicts import judge_aloud, show_judgement
+from kvstore.systems import IS_POSIX
 from kvstore.verify.formats import FORMATS, INITIAL, guess_format, read_as
 from kvstore.verify.history import HistoryError
 
@@ -111,6 +112,8 @@ def verify_command(
         return _verify_history(history, form, timeline, time_limit, choices.output)
     if not local and choices.endpoints_from is ParameterSource.DEFAULT:
         raise click.UsageError("say what to verify: --history FILE, --endpoints LIST or --local")
+    if local and not IS_POSIX:
+        raise not_on_windows("verify --local")
     from kvstore.cli.verification.runs import verify_running  # noqa: PLC0415 - the client costs time
 
     if local:

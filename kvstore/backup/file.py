@@ -8,7 +8,6 @@ So nothing is used before it is checked, and no frame can be lost or moved unnot
 
 from __future__ import annotations
 
-import fcntl
 import glob
 import os
 import zlib
@@ -20,9 +19,11 @@ from tempfile import mkstemp
 
 from msgspec import DecodeError, Struct, msgpack
 
+from kvstore.backup import file_locks
 from kvstore.cluster.locks import lock_state
 from kvstore.cluster.snapshots.entries import RESTORE_KEY, Entry, Mark
 from kvstore.storage.names import sync_path
+from kvstore.systems import IS_POSIX
 
 KIND = b"kvstore backup "
 MAGIC = KIND + b"1\n"
@@ -113,11 +114,10 @@ def _partial_for(path: Path) -> tuple[int, str]:
         with suppress(OSError):
             if is_backup(left):  # an empty one may be about to be locked
                 with left.open("rb") as file:
-                    fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
-                    left.unlink()
+                    if file_locks.is_abandoned(file.fileno()):
+                        left.unlink()
     descriptor, name = mkstemp(PARTIAL, prefix, path.parent)
-    with suppress(OSError):  # where there are no locks, nothing is cleared away
-        fcntl.flock(descriptor, fcntl.LOCK_EX)
+    file_locks.lock(descriptor)  # where there are no locks, nothing is cleared away
     return descriptor, name
 
 
@@ -141,9 +141,9 @@ class Writer:
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._partial.unlink(missing_ok=True)
         with suppress(OSError):
             self._file.close()
+        self._partial.unlink(missing_ok=True)
 
     def add(self, entry: Entry) -> None:
         """Its key comes behind all others, in byte order."""
@@ -160,6 +160,8 @@ class Writer:
         self._write(self.tail)
         self._file.flush()
         os.fsync(self._file.fileno())
+        if not IS_POSIX:  # Windows cannot rename an open file; elsewhere it stays open to keep its lock
+            self._file.close()
         backup = Backup(self._partial)
         backup.check(on_checked)
         backup.path = self._partial.replace(self._path)

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-import fcntl
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from kvstore.backup import file_locks
 from kvstore.backup.chain import LENGTH_MAX, backups_among, chain_of
 from kvstore.backup.file import PARTIAL, SUFFIX, Backup, BackupError
+from kvstore.systems import IS_POSIX
 from kvstore.told import rfc3339
 
 PATTERN = f"kvstore-*Z{SUFFIX}"
@@ -24,10 +25,12 @@ def name_of(moment_ms: int) -> str:
 def alone_in(folder: Path) -> Iterator[None]:
     """Makes the folder, waits for who writes there, and clears away what one left who was killed. Raises OSError."""
     folder.mkdir(0o700, parents=True, exist_ok=True)
+    if not IS_POSIX:  # Windows cannot lock a directory, so an unfinished file may belong to a running backup
+        yield
+        return
     descriptor = os.open(folder, os.O_RDONLY)
     try:
-        with suppress(OSError):  # a network file system locks no folders
-            fcntl.flock(descriptor, fcntl.LOCK_EX)
+        file_locks.lock(descriptor)  # a network file system locks no folders
         for left in folder.glob(f".{PATTERN}.*{PARTIAL}"):
             left.unlink()
         yield

@@ -14,6 +14,7 @@ import asyncio
 import atexit
 import concurrent.futures
 import os
+import sys
 import threading
 from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
@@ -26,7 +27,8 @@ Result = TypeVar("Result")
 EXIT_S = 1.0
 """How long a program that ends without close() waits for connections to be closed in an orderly way."""
 
-WAIT_S = 60.0
+WAIT_S = 0.2 if sys.platform == "win32" else 60.0
+"""The longest single wait for a result. On Windows, Ctrl-C takes effect only between two waits."""
 
 
 def _new_lock() -> _thread.LockType:

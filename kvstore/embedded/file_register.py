@@ -39,6 +39,7 @@ from kvstore.cluster.locks.lock import Lock
 from kvstore.cluster.locks.lock_state import Grant, Identity, LockState, Wish, acquired
 from kvstore.cluster.locks.lock_state import decode as state_of
 from kvstore.cluster.locks.register import Changed, Function, MayBeChanged, NotChanged
+from kvstore.embedded.boot_id import boot_id
 from kvstore.storage.engine import CommitFailed, StorageError
 from kvstore.storage.shared_file.errors import FileBusy
 from kvstore.storage.shared_file.file import SharedFile
@@ -51,19 +52,18 @@ from kvstore.told import lock_held
 # time namespace of their own. So a moment that one process wrote down means something to another of the same era, and
 # nothing to any other.
 
-_BOOT = Path("/proc/sys/kernel/random/boot_id")
 _TIME_NAMESPACE = Path("/proc/self/ns/time")
 
 
 def era_of_host() -> str:
     """The boot, and the time namespace; where the system does not tell, an era of this process alone."""
     try:
-        boot = _BOOT.read_text().strip()
+        boot = boot_id()
     except OSError:
         return secrets.token_hex(8)
     try:
         namespace = os.readlink(_TIME_NAMESPACE)
-    except OSError:  # a kernel before 5.6 has no others
+    except OSError:  # macOS and Linux before 5.6 have no time namespaces
         namespace = ""
     return f"{boot} {namespace}"
 

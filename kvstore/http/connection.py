@@ -43,7 +43,7 @@ NEVER_S = 1e8
 """aiohttp's own timer knows nothing of the lane's answers: it never comes."""
 LOOK_AGAIN_S = 0.05
 """Where all connections are at work, none is looked for again so soon."""
-PROBES = {"TCP_KEEPIDLE": 10, "TCP_KEEPINTVL": 5, "TCP_KEEPCNT": 3}
+PROBES = {"TCP_KEEPIDLE": 10, "TCP_KEEPALIVE": 10, "TCP_KEEPINTVL": 5, "TCP_KEEPCNT": 3}
 """Of a connection whose client waits: a machine that vanished without a word is given up on after 25 seconds."""
 _BLANK_LINE = b"\r\n\r\n"
 _CHUNK = re.compile(rb"([0-9A-Fa-f]{1,8})\r\n")

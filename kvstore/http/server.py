@@ -65,11 +65,14 @@ def allow_files(connections: int) -> None:
     """Raises this process's soft limit of open files to what connections and watchers need, as far as it may."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     wanted = connections + WATCHERS_MAX + FILES_KEPT_FREE
-    if soft != resource.RLIM_INFINITY and soft < wanted:
+    if hard != resource.RLIM_INFINITY:
+        wanted = min(wanted, hard)
+    # macOS starts with 256 files and reports no hard limit, but refuses more than kern.maxfilesperproc.
+    while soft != resource.RLIM_INFINITY and soft < wanted:
         with contextlib.suppress(OSError, ValueError):
-            resource.setrlimit(
-                resource.RLIMIT_NOFILE, (wanted if hard == resource.RLIM_INFINITY else min(wanted, hard), hard)
-            )
+            resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+            return
+        wanted //= 2
 
 
 def sockets_max() -> int:

@@ -114,9 +114,11 @@ def as_file(content: bytes) -> Iterator[str]:
             in_memory.write(content)
             yield f"/proc/self/fd/{in_memory.fileno()}"
     else:
-        with tempfile.NamedTemporaryFile(buffering=0) as file:
-            file.write(content)
-            yield file.name
+        # Windows cannot open a NamedTemporaryFile a second time. Only this user can enter the directory.
+        with tempfile.TemporaryDirectory(prefix="kvstore-") as folder:
+            path = Path(folder, "tls.pem")
+            path.write_bytes(content)
+            yield str(path)
 
 
 def hosts_of(certificate: x509.Certificate) -> list[str]:

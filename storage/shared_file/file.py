@@ -18,7 +18,6 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TypeVar
-from urllib.parse import quote
 
 from kvstore.storage.engine import CommitFailed, DiskFull, FolderUnusable, StorageError
 from kvstore.storage.names import sync_path
@@ -171,7 +170,8 @@ class SharedFile:
     def _look_into(self) -> None:
         """Raises FileUnusable for what is not ours."""
         try:
-            looking = sqlite3.connect(f"file:{quote(self.path)}?mode=ro&immutable=1", uri=True, isolation_level=None)
+            uri = f"{Path(self.path).as_uri()}?mode=ro&immutable=1"
+            looking = sqlite3.connect(uri, uri=True, isolation_level=None)
             try:
                 if not self._recognise(looking):  # what it says may stand in a log; ours says it from its first page on
                     raise self._stranger()

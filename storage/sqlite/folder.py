@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import fcntl
 import mmap
 import os
 from itertools import count
@@ -52,6 +51,8 @@ class DataFolder:
 
     def take(self) -> None:
         """Makes the folder if need be and locks it. Raises FolderLocked or OSError."""
+        import fcntl  # noqa: PLC0415 - the embedded file imports this module, and also runs on Windows
+
         _make_private(self.path)
         lock = os.open(self.path / LOCK_NAME, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, _PRIVATE_FILE)
         try:

@@ -13,9 +13,11 @@ from pathlib import Path
 
 import pytest
 
+from kvstore.cli.demo.acts import _is_stopped
 from kvstore.cli.demo.story import CLAIMS
+from kvstore.node_process import NodePlan, NodeProcess
 from tests.cluster.cli_runner import Cli
-from tests.cluster.harness import is_running
+from tests.cluster.harness import is_running, wait_until
 
 A_MINUTE_S = 60.0
 PATIENCE_S = 150.0
@@ -141,3 +143,18 @@ def test_the_folder_is_kept_if_wished(demo: Demo) -> None:
     assert f"the nodes' folders and logs are in {folder}" in err
     assert {path.name for path in folder.iterdir()} == {"n1", "n2", "n3"}
     assert not demo.processes()
+
+
+async def test_a_paused_process_is_recognised_without_waitid(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Python before 3.13 has no os.waitid on macOS."""
+    process = NodeProcess(NodePlan("sleeper", "", 0, tmp_path, ["sleep", "600"], os.environ))
+    await process.start()
+    try:
+        with monkeypatch.context() as patch:
+            patch.delattr(os, "waitid")
+            assert not _is_stopped(process)
+            process.send(signal.SIGSTOP)
+            wait_until(lambda: _is_stopped(process), "the process to be stopped")
+    finally:
+        process.send(signal.SIGKILL)
+        await process.ended()

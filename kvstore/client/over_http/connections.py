@@ -46,7 +46,7 @@ LAST_WORD_S = 0.1
 """For the event loop to read what has come already."""
 KEPT_S = 4.0
 """How long a connection is kept idle: the more hasty of servers and proxies close theirs after five seconds."""
-KEEP_ALIVE = {"TCP_KEEPIDLE": 10, "TCP_KEEPINTVL": 5, "TCP_KEEPCNT": 3}
+KEEP_ALIVE = {"TCP_KEEPIDLE": 10, "TCP_KEEPALIVE": 10, "TCP_KEEPINTVL": 5, "TCP_KEEPCNT": 3}
 """Seconds, seconds, times: a machine that vanished while a request waits for a lock is noticed after 25 s."""
 READS = frozenset({"GET", "HEAD"})
 NODES_PORT = 7001
@@ -242,7 +242,7 @@ class _Connector(aiohttp.TCPConnector):
             is_new = number in self._unused
             self._unused.discard(number)
             # Of a new connection something may be heard before anything is said: it is no node's, and is told as such.
-            if not _is_told(number, _HUNG_UP if is_new else _HUNG_UP | select.POLLIN):
+            if not _is_unusable(number, is_new):
                 if is_new and req.is_ssl() and connection.protocol is not None and (end := connection.protocol.closed):
                     end.add_done_callback(lambda done: done.cancelled() or done.exception())  # or asyncio logs it
                     _ends[req] = end
@@ -277,7 +277,7 @@ def kept_alive_socket(address: aiohttp.AddrInfoType) -> socket.socket:
     made: socket.socket = unpatched("socket", "socket")(family, kind, protocol)
     made.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     for name, value in KEEP_ALIVE.items():
-        if hasattr(socket, name):  # not everywhere under these names
+        if hasattr(socket, name):  # macOS has TCP_KEEPALIVE in place of TCP_KEEPIDLE
             made.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
     _sockets.add(made)
     return made
@@ -292,6 +292,8 @@ def why_not_connected(error: aiohttp.ClientConnectorError, url: URL) -> str:
         why = f"it hung up in the TLS handshake; {IF_NO_TLS}"
     elif isinstance(error, aiohttp.ClientConnectorDNSError) or isinstance(error.os_error, socket.gaierror):
         why = f"no address is known for the name {error.host!r}"
+    elif getattr(error.os_error, "winerror", None):  # os.strerror does not know the socket errors of Windows
+        why = str(error.os_error.strerror)
     else:
         why = os.strerror(error.errno) if error.errno else str(error)
     return why + hints(url)
@@ -318,10 +320,13 @@ def _let_go(session: aiohttp.ClientSession, loop: asyncio.AbstractEventLoop, pid
         connector.__exit__()
 
 
-def _is_told(number: int, events: int) -> bool:
-    """Whether the system has any of this to tell of the socket, or that its connection is over."""
+def _is_unusable(number: int, is_new: bool) -> bool:
+    """Return True if the other end has closed this socket, or has sent data on a connection that was idle."""
+    if not hasattr(select, "poll"):
+        # Windows has only select(), which cannot tell a closed connection from a greeting on a new one.
+        return not is_new and bool(unpatched("select", "select")([number], [], [], 0)[0])
     poll = unpatched("select", "poll")()
-    poll.register(number, events)
+    poll.register(number, _HUNG_UP if is_new else _HUNG_UP | select.POLLIN)
     return bool(poll.poll(0))
 
 

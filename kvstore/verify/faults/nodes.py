@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-import resource
 import signal
 
 from kvstore.local_cluster import ClusterFailed
+from kvstore.systems import IS_POSIX
 from kvstore.verify.faults.fault import Fault, NotNow
+
+if IS_POSIX:  # `verify --endpoints` imports this module on Windows too, but injects no faults
+    import resource
 
 WELL_WITHIN_S = 20.0
 """Before a folder is lost: as long as a clock may be wrong that another fault has set."""

@@ -1,0 +1,9 @@
+"""Tells Windows from the POSIX systems (Linux and macOS) that can run a node."""
+
+from __future__ import annotations
+
+import os
+import signal
+
+IS_POSIX = hasattr(os, "fork") and hasattr(signal, "SIGKILL")
+"""False on Windows, which has no process groups, POSIX signals, `fcntl`, `resource` or `termios`."""
