@@ -73,7 +73,9 @@ class Verdict(Struct, frozen=True, array_like=True):
     """Of the intents that are committed, by key."""
     fingerprint: bytes
     answer: Applied | Failed
-    """These two for who asks again."""
+    """The request's legacy fingerprint and its result, for retries."""
+    versioned_fingerprint: bytes = b""
+    """Empty if an older release wrote or rewrote this verdict. Older releases ignore the field."""
 
     def version_of(self, attempt: Attempt, key: bytes) -> int:
         """Which intent of that attempt is committed at the key; NONE for none."""

@@ -71,9 +71,9 @@ class Group(Transaction):
         return None if all(self.intents.values()) else BUSY
 
     def _lock_of(self, member: Member, result: Edited) -> tuple[bytes, Lock]:
-        assert member.request.once is not None
-        began_ms = self.attempt.began_ms
-        verdict = Verdict(self.attempt.number, {}, member.request.once.fingerprint, Applied([result]))
+        once, began_ms = member.request.once, self.attempt.began_ms
+        assert once is not None
+        verdict = Verdict(self.attempt.number, {}, once.fingerprint, Applied([result]), once.versioned_fingerprint)
         decided = Decision(verdict, kept_until_ms=began_ms + VERDICT_KEPT_MS).record(NONE)
         edit = Edit(Set(decided.value, decided.content_type), EMPTY, ttl_ms=VERDICT_KEPT_MS, now_ms=began_ms)
         return member.register, Lock(self.attempt, (edit,), holds_others=True)

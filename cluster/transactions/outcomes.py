@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from hashlib import blake2b
+from itertools import count
 
 from msgspec import Struct
 
 from kvstore.cluster.protocol.edits import Edit, Failed, Set
-from kvstore.cluster.protocol.intents import Applied
+from kvstore.cluster.protocol.intents import DECISIONS, Applied, Verdict
 from kvstore.cluster.requests import BadFence, NoRoom, Overloaded, Unavailable, Unknown
+from kvstore.storage.keyspace import partition_of
 
 
 class Once(Struct, frozen=True):
@@ -17,9 +20,21 @@ class Once(Struct, frozen=True):
     name: bytes
     """The same each time: who asks, and the key that he gave it."""
     fingerprint: bytes
-    """Of what is asked."""
+    """The legacy fingerprint of the request, which older releases compare."""
     is_unique: bool = False
     """Whether nobody gives that name to a request for other keys. Then its own replicas can remember it."""
+    versioned_fingerprint: bytes = b""
+
+    def register(self, first_key: bytes, partitions: int) -> bytes:
+        """Return the key of its idempotency record. first_key is the lowest key of the request."""
+        register = DECISIONS + blake2b(self.name, digest_size=16).hexdigest().encode()
+        return in_partition_of(first_key, register, partitions) if self.is_unique else register
+
+
+def in_partition_of(key: bytes, register: bytes, partitions: int) -> bytes:
+    """Add a suffix to the register's name so that it has the same primary as the key, and both fail together."""
+    wanted = partition_of(key, partitions)
+    return next(near for tried in count() if partition_of(near := register + b"%x" % tried, partitions) == wanted)
 
 
 class TransactionRequest(Struct, frozen=True):
@@ -50,7 +65,13 @@ class Ended(Struct, frozen=True):
 
 
 class NameReused(Struct, frozen=True):
-    """Another request had that name; this one is not applied."""
+    """The record under that name has another legacy fingerprint, and this attempt wrote nothing.
+
+    It can still be the same request, first sent to a node with other settings. The layer above decides that.
+    """
+
+    verdict: Verdict
+    replicas: tuple[str, ...]
 
 
 class NotYetSupported(Struct, frozen=True):

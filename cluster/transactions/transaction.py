@@ -122,7 +122,9 @@ class Transaction:
     async def _decide(self, answer: Applied | Failed) -> Ended | NameReused | Unknown | Overloaded:
         once, needed = self._request.once, self._request.needed
         versions = {key: one.version for key, one in self.intents.items() if one and isinstance(answer, Applied)}
-        ours = Verdict(self.attempt.number, versions, *((once.fingerprint, answer) if once else (b"", Applied([]))))
+        ours = Verdict(self.attempt.number, versions, b"", Applied([]))
+        if once is not None:
+            ours = Verdict(self.attempt.number, versions, once.fingerprint, answer, once.versioned_fingerprint)
         version = next(iter(versions.values())) if len(versions) == 1 else None
         (outcome,) = await self._propose([(self.attempt.register, Decide(self.attempt, ours))])
         if not isinstance(outcome, Settled) or is_intent(outcome.record):
@@ -133,7 +135,7 @@ class Transaction:
         if verdict is None:
             return BUSY
         if verdict.fingerprint != ours.fingerprint:
-            return NameReused()
+            return NameReused(verdict, self._replicas)
         if versions and not is_unlocked and len(self._replicas) < needed:  # more copies than a majority were asked for
             return Unknown(needed, len(self._replicas), self._replicas, version if is_ours else None)
         return Ended(answer if is_ours else verdict.answer, self._replicas, is_replay=not is_ours)

@@ -5,8 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 from functools import partial
-from hashlib import blake2b
-from itertools import count
 
 from msgspec.structs import replace
 
@@ -45,9 +43,14 @@ from kvstore.cluster.requests import Conflict, NoRoom, Overloaded, Unavailable, 
 from kvstore.cluster.tasks import settle, until
 from kvstore.cluster.transactions import transaction
 from kvstore.cluster.transactions.groups import Gathering, Group, Member, may_join
-from kvstore.cluster.transactions.outcomes import Ended, NotYetSupported, TransactionOutcome, TransactionRequest
+from kvstore.cluster.transactions.outcomes import (
+    Ended,
+    NotYetSupported,
+    TransactionOutcome,
+    TransactionRequest,
+    in_partition_of,
+)
 from kvstore.cluster.transactions.precedence import PRECEDENCE, Way, Ways
-from kvstore.storage.keyspace import partition_of
 from kvstore.storage.record import is_intent
 
 LOCKING_SHARE = 0.8
@@ -188,14 +191,11 @@ class Transactions:
         return ended
 
     def _register_of(self, request: TransactionRequest) -> bytes:
-        """In the partition of its first key where it may be: then both have the same primary, and fail together."""
-        once, partitions = request.once, self._parts.topology().partitions
-        name = self._context.random.randbytes(16) if once is None else blake2b(once.name, digest_size=16).digest()
-        register = DECISIONS + name.hex().encode()
-        if once is not None and not once.is_unique:
-            return register
-        wanted = partition_of(min(key for key, _ in request.edits), partitions)
-        return next(near for tried in count() if partition_of(near := register + b"%x" % tried, partitions) == wanted)
+        """Return the key at which the request is decided. Without an idempotency key it has a random name."""
+        first_key, partitions = min(key for key, _ in request.edits), self._parts.topology().partitions
+        if request.once is not None:
+            return request.once.register(first_key, partitions)
+        return in_partition_of(first_key, DECISIONS + self._context.random.randbytes(16).hex().encode(), partitions)
 
     def _why_unavailable(self, request: TransactionRequest, register: bytes) -> Unavailable | NoRoom | None:
         """Asked before anything is locked: an intent that can't be decided would close its key to everybody."""

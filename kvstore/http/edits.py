@@ -17,13 +17,19 @@ from kvstore.checks import bad
 from kvstore.cluster.levels import Level
 from kvstore.cluster.protocol.edits import Add, Append, Edit, Edited, Failed, Get, Set, Touch, Unsuitable
 from kvstore.cluster.requests import Condition, Conflict, Found, NoRoom, ReadRequest, Unavailable
-from kvstore.cluster.transactions.outcomes import Ended, NameReused, NotYetSupported, Once, TransactionRequest
-from kvstore.http import repeats, sessions
+from kvstore.cluster.transactions.outcomes import (
+    Ended,
+    NameReused,
+    NotYetSupported,
+    TransactionRequest,
+)
+from kvstore.http import repeats, sessions, verdicts
 from kvstore.http.answers import READ_FIRST, REPLAYED, Answer, Problem, json_answer, problem_of, receipt
 from kvstore.http.backend import outcome_of
 from kvstore.http.bodies import refuse_encoding, stored_type
 from kvstore.http.conditions import NEVER, Preconditions, fence_of, narrowed, turn_of, write_condition
 from kvstore.http.dispatch import Visit
+from kvstore.idempotency.fingerprints import Fingerprints
 from kvstore.paths import value_members
 from kvstore.storage.ballot import version_text
 from kvstore.told import refusal_of_edit, rfc3339
@@ -65,13 +71,13 @@ async def write(visit: Visit, action: Set | Add | Append | Touch) -> Answer:
     key, headers, choice = visit.name, visit.head.headers, visit.choice
     condition, narrower = write_condition(headers, choice.level)
     edit = Edit(action, condition, None, fence_of(headers, choice.level, is_read=False), choice.ttl_ms)
-    once = repeats.once_of(visit, (key, edit, repr(narrower)))
-    if not (once and isinstance(action, Set)):
+    fingerprints = verdicts.fingerprints_of_write(visit, key, edit, narrower)
+    if not (fingerprints and isinstance(action, Set)):
         checks.require_strong("change that depends on the value", choice.level, "written")
     if narrower is not None:
         condition = await _narrowed(visit, narrower)
     edit = replace(edit, condition=condition, turn=turn_of(headers) or 0)
-    (result,), ended = await transact(visit, [(key, edit)], once)
+    (result,), ended = await transact(visit, [(key, edit)], fingerprints)
     told = members_of(key, edit, result)
     told |= {"consistency": Level.STRONG, "acks": len(ended.replicas), "replicas": visit.service.view.topology.n}
     etag = "" if action == Set(None) else f'ETag: "{told["version"]}"\r\n'
@@ -89,20 +95,26 @@ async def _narrowed(visit: Visit, asked: Preconditions) -> Condition:
 
 
 async def transact(
-    visit: Visit, edits: Sequence[tuple[bytes, Edit]], once: Once | None, places: Sequence[Members] = ({},)
+    visit: Visit,
+    edits: Sequence[tuple[bytes, Edit]],
+    fingerprints: Fingerprints | None,
+    places: Sequence[Members] = ({},),
 ) -> tuple[list[Edited], Ended]:
     """The result of each edit. places: what a refusal says of where each stands. Raises Problem."""
     sessions.join(visit)
     is_optional = visit.choice.idempotency == "auto"
     repeats.refuse_weak_auto(visit)
     choice = visit.choice = visit.choice.strengthened(visit.service.view.topology.majority)
+    once = None if fingerprints is None else repeats.once_of(visit, fingerprints)
     request = TransactionRequest(edits, choice.writes_needed, choice.timeout_s, once)
     visit.keys = chain((key for key, _ in edits), request.registers)
-    match await visit.service.backend.transact(request):
+    outcome = await visit.service.backend.transact(request)
+    if isinstance(outcome, NameReused):
+        assert fingerprints is not None
+        outcome = verdicts.replay(outcome, fingerprints, len(edits))
+    match outcome:
         case Ended(answer, replicas, is_replay):
             ended = Ended(answer, replicas[: request.needed], is_replay)  # so that each answer to it is the same
-        case NameReused():
-            raise repeats.reused()
         case NotYetSupported(members):
             why = f"an older version runs on {', '.join(members)}"
             detail = f"Nothing was done: {why}. Upgrade all nodes first."

@@ -12,6 +12,7 @@ import re
 import secrets
 import zlib
 from collections.abc import Awaitable, Callable
+from functools import partial
 from hashlib import blake2b
 from typing import Any
 
@@ -30,7 +31,9 @@ from kvstore.http.answers import REPLAYED, Answer, Problem, problem_of
 from kvstore.http.backend import MemberState, outcome_of
 from kvstore.http.conditions import IDEMPOTENCY_KEY, IF_ABSENT
 from kvstore.http.dispatch import Visit
-from kvstore.paths import RANDOM_KEY
+from kvstore.idempotency import legacy
+from kvstore.idempotency.fingerprints import Fingerprints, Match, of_http_request
+from kvstore.paths import LISTING, RANDOM_KEY
 
 ASK_AGAIN = "It may be applied, now or later: send the same again, with the same Idempotency-Key, to find out."
 KEPT = " This answer is kept for its idempotency key: to have the request run again, give it another."
@@ -38,26 +41,25 @@ LOOK_S, INSIST_S = 0.05, 0.25
 """Between two looks at a note, and between two tries to end one."""
 _KEY = re.compile("[ -~]{1,255}")
 _WORTH_ANOTHER_TRY = (401, 503, 507)
-_CHOSEN = (
-    "level reads_needed writes_needed timeout_s ttl_ms prefix after limit values versions partition key at_least "
-    "newer_than keep_ttl idempotency by min max all"
-)
-"""What a fingerprint has of a Choice. Fixed: a node of another version must know the request again."""
+_NO_FINGERPRINTS = Fingerprints(b"", b"")
 
 Serve = Callable[[Visit], Awaitable[Answer]]
 
 
-def once_of(visit: Visit, asked: object) -> Once | None:
-    """asked: all that the request means. Keys are each token's own. Raises BadRequest."""
+def has_key(visit: Visit) -> bool:
+    """Return whether the request has an idempotency key, or says that it has one."""
+    return IDEMPOTENCY_KEY in visit.head.headers or bool(visit.choice.idempotency)
+
+
+def once_of(visit: Visit, request: Fingerprints = _NO_FINGERPRINTS) -> Once:
+    """Identify a request that has an idempotency key. Each token has its own keys. Raises BadRequest."""
     keys = visit.head.headers.getall(IDEMPOTENCY_KEY, ())
-    if not keys and not visit.choice.idempotency:
-        return None
     if len(keys) != 1 or not _KEY.fullmatch(key := keys[0].strip('"')):
         raise bad(IDEMPOTENCY_KEY, "give one, of 1 to 255 ASCII characters, such as a UUID")
     is_unique = visit.choice.idempotency == "auto" or key.startswith(RANDOM_KEY)
     # By the token as it is sent, not by its name: nodes that don't ask for tokens yet must come to the same.
     name = msgpack.encode((key, secret_in(visit.head.headers.get("Authorization", ""))))
-    return Once(name, blake2b(msgpack.encode(asked), digest_size=16).digest(), is_unique)
+    return Once(name, request.legacy, is_unique, request.versioned)
 
 
 def refuse_weak_auto(visit: Visit) -> None:
@@ -72,6 +74,11 @@ def reused() -> Problem:
     return Problem("idempotency-key-reused", detail)
 
 
+def _still_running() -> Problem:
+    detail = "The first request with this Idempotency-Key still runs, or its node has died. It may be applied."
+    return Problem("outcome-unknown", detail, outcome="unknown")
+
+
 class _Note(Struct, array_like=True):
     """What is kept of a request; without a status while it runs."""
 
@@ -81,36 +88,49 @@ class _Note(Struct, array_like=True):
     status: int = 0
     headers: str = ""
     packed_body: bytes = b""
+    versioned_fingerprint: bytes = b""
+    """Empty in a note of an older release, which compares only `fingerprint` and ignores this field."""
 
 
 def remembered(serve: Serve, body_bytes_max: int) -> Serve:
     """The same, at most once for each Idempotency-Key."""
 
     async def serve_once(visit: Visit) -> Answer:
-        head = visit.head
-        if not (IDEMPOTENCY_KEY in head.headers or visit.choice.idempotency) or head.method in ("GET", "HEAD"):
+        if not has_key(visit) or visit.head.method in ("GET", "HEAD"):
             return await serve(visit)
         visit.body = await visit.read(body_bytes_max)
         refuse_weak_auto(visit)
-        target = head.method, head.raw_path.partition("?")[0], head.headers.get("KV-Lock-Token")
-        choice = replace(visit.choice, timeout_s=0, reads_needed=0, writes_needed=0, idempotency="")
-        once = once_of(visit, (ascii(target), {name: getattr(choice, name) for name in _CHOSEN.split()}, visit.body))
-        assert once is not None
-        memory = _Memory(visit, once)
+        memory = _Memory(visit, _fingerprints_of(visit, visit.body))
         return await memory.claim() or await memory.keep(serve)
 
     return serve_once
 
 
+def _fingerprints_of(visit: Visit, body: bytes) -> Fingerprints:
+    head, choice = visit.head, visit.choice
+    path = head.raw_path.partition("?")[0]
+    page = (choice.prefix, choice.after, choice.limit, choice.all) if path == LISTING else None
+    request = legacy.HttpRequest(head.method, path, head.headers.get("KV-Lock-Token"), page, body)
+    at_level = partial(legacy.cluster_request, request)
+    return Fingerprints(of_http_request(request), at_level(choice.level.value), lambda: map(at_level, legacy.LEVELS))
+
+
 class _Memory:
     """The note of one request."""
 
-    def __init__(self, visit: Visit, once: Once) -> None:
-        self._visit, self._fingerprint, self._backend = visit, once.fingerprint, visit.service.backend
-        self._key = REGISTER + b"answer/" + blake2b(once.name, digest_size=16).hexdigest().encode()
+    def __init__(self, visit: Visit, request: Fingerprints) -> None:
+        self._visit, self._request, self._backend = visit, request, visit.service.backend
+        self._key = REGISTER + b"answer/" + blake2b(once_of(visit).name, digest_size=16).hexdigest().encode()
         visit.keys = (self._key,)
-        self._running = _Note(once.fingerprint, secrets.token_bytes(8) + b"".join(self._slots("self")))
+        run = secrets.token_bytes(8) + b"".join(self._slots("self"))
+        self._running = _Note(request.legacy, run, versioned_fingerprint=request.versioned)
         self._terms = Level.STRONG, visit.service.view.topology.majority, visit.choice.timeout_s
+
+    def _response_in(self, note: _Note) -> Answer | None:
+        """Return the recorded response, or None while the first request runs. Raises Problem for another request."""
+        if self._request.match(note.versioned_fingerprint, note.fingerprint) is not Match.SAME:
+            raise reused()
+        return Answer(note.status, note.headers + REPLAYED, zlib.decompress(note.packed_body)) if note.status else None
 
     async def claim(self) -> Answer | None:
         """The first answer; None where this request is the first. Raises Problem."""
@@ -118,10 +138,8 @@ class _Memory:
         while isinstance(claimed := await self._write(running, IF_ABSENT), requests.Conflict):
             gone = self._slots("down")
             note = (await self._read())[0] or running
-            if note.fingerprint != self._fingerprint:
-                raise reused()
-            if note.status:
-                return Answer(note.status, note.headers + REPLAYED, zlib.decompress(note.packed_body))
+            if (answer := self._response_in(note)) is not None:
+                return answer
             visit.has_waited = True
             if note.run[8:] in gone:
                 detail = (
@@ -130,10 +148,7 @@ class _Memory:
                 )
                 raise Problem("outcome-unknown", detail, outcome="unknown", interrupted=True)
             if asyncio.get_running_loop().time() > visit.started_s + visit.choice.timeout_s:
-                detail = (
-                    "The first request with this Idempotency-Key still runs, or its node has died. It may be applied."
-                )
-                raise Problem("outcome-unknown", detail, outcome="unknown")
+                raise _still_running()
             await asyncio.sleep(LOOK_S)
         if isinstance(claimed, requests.Unknown):  # of the note: the request itself was not begun
             self._end(None, None)
@@ -158,7 +173,9 @@ class _Memory:
         except ConnectionError:  # its client has gone, and what was granted is given back
             self._end(None, self._claimed)
             raise
-        note = _Note(self._fingerprint, self._running.run, answer.status, answer.headers, zlib.compress(answer.body, 1))
+        note = replace(
+            self._running, status=answer.status, headers=answer.headers, packed_body=zlib.compress(answer.body, 1)
+        )
         ending = self._end(None if has_timed_out or answer.status in _WORTH_ANOTHER_TRY else note, self._claimed)
         await asyncio.wait([ending], timeout=self._visit.choice.timeout_s)
         return answer

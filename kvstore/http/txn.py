@@ -13,7 +13,7 @@ from kvstore.cluster.levels import Level
 from kvstore.cluster.protocol.edits import Add, Append, Edit, Get, Set, Touch
 from kvstore.cluster.requests import ALWAYS
 from kvstore.errors import KvstoreError
-from kvstore.http import repeats
+from kvstore.http import verdicts
 from kvstore.http.answers import Answer, Problem, json_answer
 from kvstore.http.batch import WrittenOperation, condition_in, fence_in, refuse_fields, value_in
 from kvstore.http.bodies import decode_strictly
@@ -112,7 +112,7 @@ async def post_txn(visit: Visit) -> Answer:
         for one, (key, edit) in zip(written, edits, strict=True):
             for right in _rights(one.op):
                 access.demand(visit.caller, right, key, edit.fence)
-    results, ended = await transact(visit, edits, repeats.once_of(visit, edits), places)
+    results, ended = await transact(visit, edits, verdicts.fingerprints_of_transaction(visit, edits), places)
     told = [members_of(*edit, result) for edit, result in zip(edits, results, strict=True)]
     return json_answer({"results": told[len(said.compare) :]}, headers=header_lines(visit, ended))
 
