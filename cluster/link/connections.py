@@ -10,7 +10,7 @@ the listening side    requests come in, each is handed on, each reply goes back 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import cast
 
@@ -52,6 +52,7 @@ from kvstore.cluster.link.handshake import (
     mismatch,
     prove,
 )
+from kvstore.cluster.link.resolver import resolve
 from kvstore.cluster.link.tls import FIRST_BYTES, Accepted, TlsFailed, TlsLayer, connect
 from kvstore.cluster.membership.topology import Member, Topology, encode_topology
 from kvstore.cluster.protocol.messages import Answer, Lost, Reply, Request, WrongEpoch, has_more
@@ -200,9 +201,11 @@ class Dialler:
 
     async def _shake_hands(self, connection: _Outgoing, timeout_s: float) -> str | None:
         """Connects and greets; why that failed, if it did."""
+        peer = self.peer
         try:
+            addresses = await resolve(peer.peer_host)  # A slow lookup must not use up the handshake's timeout.
             async with asyncio.timeout(timeout_s):
-                await connect(connection, self.peer.peer_host, self.peer.peer_port, self._home.tls)
+                await connect(connection, addresses, peer.peer_port, self._home.tls)
                 await connection.ready
         except TimeoutError:
             connection.fail("it did not answer the handshake in time")
@@ -211,7 +214,7 @@ class Dialler:
             return str(error)
         except (OSError, ValueError) as error:  # ValueError: a host name that can't be one
             said = getattr(error, "strerror", None) or str(error)
-            return f"{said}; is it running at {self.peer.peer_host}:{self.peer.peer_port}?"
+            return f"{said}; is it running at {peer.peer_host}:{peer.peer_port}?"
         except asyncio.CancelledError:
             connection.fail("this node stops")
             raise
@@ -388,7 +391,7 @@ class Listener:
         self._log_lines, self._logged_s, self._unlogged = float(LOG_LINES_MAX), 0.0, 0
         self._server: asyncio.Server | None = None
 
-    async def start(self, host: str, port: int) -> None:
+    async def start(self, host: str | Sequence[str], port: int) -> None:
         """Listens. Raises OSError when the address can't be had."""
         self._server = await asyncio.get_running_loop().create_server(self._accept, host, port)
 

@@ -23,6 +23,7 @@ from kvstore.cluster.link.handshake import (
     is_proof,
     prove,
 )
+from kvstore.cluster.link.resolver import resolve
 from kvstore.cluster.link.tls import Tls, TlsFailed, connect
 from kvstore.cluster.link.tls_failures import HTTP_ANSWERS
 from kvstore.cluster.membership.topology import Topology, decode_topology
@@ -56,8 +57,9 @@ async def who_listens(host: str, port: int, identity: Identity) -> Identity | No
 
 async def _told(connection: _Knock, host: str, port: int, tls: Tls | None) -> Topology | str:
     try:
+        addresses = await resolve(host)  # A slow lookup must not use up the timeout.
         async with asyncio.timeout(KNOCK_S):
-            await connect(connection, host, port, tls)
+            await connect(connection, addresses, port, tls)
             return await connection.told
     except TimeoutError:
         return "it does not answer in time"

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import ssl
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any, Protocol, cast
 
@@ -53,8 +53,22 @@ class TlsFailed(ConnectionError):
     """Says why, and what to do."""
 
 
-async def connect(protocol: asyncio.Protocol, host: str, port: int, tls: Tls | None) -> None:
-    """Connects; in the clear without `tls`, or if that allows it and the other has none. Raises OSError."""
+async def connect(protocol: asyncio.Protocol, addresses: Sequence[str], port: int, tls: Tls | None) -> None:
+    """Connect to the first of these IP addresses that accepts. Raises OSError.
+
+    The connection is in plaintext without `tls`, or if `tls` allows plaintext and the other side has no TLS.
+    """
+    for address in addresses[:-1]:
+        try:
+            return await _connect_to(protocol, address, port, tls)
+        except TlsFailed:
+            raise
+        except OSError:
+            continue
+    return await _connect_to(protocol, addresses[-1], port, tls)
+
+
+async def _connect_to(protocol: asyncio.Protocol, host: str, port: int, tls: Tls | None) -> None:
     loop = asyncio.get_running_loop()
     if tls is not None:
         layer = _Dialled(tls, protocol)

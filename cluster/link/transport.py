@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
 from typing import Protocol
 
 import structlog
@@ -64,7 +65,7 @@ class PeerTransport:
         self._last_accepts: tuple[AcceptMany | None, Raw] = (None, Raw())
         self._listener = Listener(home, self._on_hello)
 
-    async def start(self, host: str, port: int, slot: int) -> None:
+    async def start(self, host: str | Sequence[str], port: int, slot: int) -> None:
         """Listens and begins to dial. Raises OSError when the address can't be had."""
         self.slot, self._alive = slot, {slot}
         await self._listener.start(host, port)

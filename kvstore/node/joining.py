@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 from collections.abc import Callable, Iterable
 
 import aiohttp
 import structlog
+from aiohttp.abc import AbstractResolver, ResolveResult
 
 from kvstore.addresses import Address, parse_address
 from kvstore.cluster.link.handshake import Identity
 from kvstore.cluster.link.knocking import KNOCK_S, knock
+from kvstore.cluster.link.resolver import resolve
 from kvstore.cluster.link.tls import Tls
 from kvstore.cluster.membership.topology import Topology
 from kvstore.config import NodeConfig
@@ -57,7 +60,7 @@ class Joining:
         told = await self.ask(seeds, waits_at)
         if isinstance(told, str) and not self._config.root_token_file:
             scheme = "https" if self._config.tls_cert else "http"
-            peers = [peer for seed in seeds for peer in await _peers_told_at(f"{scheme}://{seed}", self._tls)]
+            peers = [peer for seed in seeds for peer in await _peers_told_at(scheme, seed, self._tls)]
             return await self.ask(peers, waits_at) if peers else told
         return told
 
@@ -85,11 +88,36 @@ def peers_of(topology: Topology) -> list[Address]:
     return [Address(member.peer_host, member.peer_port) for member in topology.members]
 
 
-async def _peers_told_at(url: str, tls: Tls | None) -> list[Address]:
+class _Resolver(AbstractResolver):
+    """Lets aiohttp use the node's resolver, so that a slow name server does not use up a request's timeout."""
+
+    async def resolve(
+        self, host: str, port: int = 0, family: socket.AddressFamily = socket.AF_INET
+    ) -> list[ResolveResult]:
+        return [
+            ResolveResult(
+                hostname=host,
+                host=address,
+                port=port,
+                family=socket.AF_INET6 if ":" in address else socket.AF_INET,
+                proto=0,
+                flags=socket.AI_NUMERICHOST,
+            )
+            for address in await resolve(host)
+        ]
+
+    async def close(self) -> None:
+        """There is nothing to release."""
+
+
+async def _peers_told_at(scheme: str, seed: Address, tls: Tls | None) -> list[Address]:
     """The members' peer addresses, if a node serves HTTP there."""
     try:
         timeout, trust = aiohttp.ClientTimeout(KNOCK_S), tls is None or tls.context(listens=False)
-        async with aiohttp.request("GET", url + CLUSTER, timeout=timeout, ssl=trust, allow_redirects=False) as page:
+        async with (
+            aiohttp.ClientSession(connector=aiohttp.TCPConnector(resolver=_Resolver()), timeout=timeout) as session,
+            session.get(f"{scheme}://{seed}{CLUSTER}", ssl=trust, allow_redirects=False) as page,
+        ):
             return [parse_address(member["peer"]) for member in (await page.json())["members"]]
     except (aiohttp.ClientError, TimeoutError, ValueError, LookupError, TypeError):
         return []
