@@ -55,6 +55,10 @@ def test_a_token_works_everywhere_at_once_outlives_all_nodes_and_is_written_nowh
 def test_a_token_expires(cluster: Links) -> None:
     token = make(cluster, "brief", expires="200ms")
     wait_until(lambda: b"The token brief expired" in ask(cluster, "n2", token, "GET", WEAK).body, "its end")
+    headers = {"Authorization": f"Bearer {token}", "X-Requested-With": "a script"}
+    with closing(Client(cluster.http_address("n2"))) as client:
+        challenge = client.call("GET", WEAK, headers=headers).headers["www-authenticate"]
+    assert challenge == 'Bearer realm="kvstore", error="invalid_token"'
 
 
 def test_who_waits_for_a_lock_does_not_get_it_once_his_token_is_revoked(cluster: Links) -> None:
