@@ -37,6 +37,15 @@ _NEEDS = {
     "peer_tls_key": ("peer_tls_cert",),
 }
 """Settings that would protect nothing without one of these others."""
+_ORIGINAL_SETTINGS = (
+    "name", "data", "http", "peer", "peer_listen", "members", "replicas", "partitions", "zone", "cluster_name",
+    "cluster_secret_file", "allow_insecure", "allowed_hosts", "consistency", "value_bytes_max", "cache_bytes_max",
+    "connections_max", "requests_in_flight_max", "body_bytes_in_flight_max", "disk_reserve_bytes",
+    "anti_entropy_interval_s", "hints_bytes_max", "purge_after_s", "scrub_period_s", "clock_offset_max_s",
+    "drain_timeout_s", "log_format", "log_level",
+)  # fmt: skip
+"""Every release has refused misspellings of these. Do not add to them: a new setting must not stop existing nodes."""
+_SECURITY_SETTINGS = frozenset({*_NEEDS, "tls_cert", "root_token_file", "health_access", "audit_log"})
 _BY_NAME = {setting.name: setting for setting in SETTINGS}
 
 
@@ -104,7 +113,7 @@ def _variable(setting: Setting, environ: Mapping[str, str]) -> str | None:
 
 def _read_file(file: Path, faults: list[str]) -> dict[str, str]:
     try:
-        table = read_toml(Path(os.path.expanduser(bare(str(file)))))
+        table = read_toml(file if os.path.exists(file) else Path(os.path.expanduser(bare(str(file)))))
     except OSError as error:
         raise ConfigError([f"{file} can't be read ({error.strerror}): give the path of a TOML file"]) from None
     except ValueError as error:
@@ -142,14 +151,39 @@ def unknown_variables(environ: Mapping[str, str]) -> list[str]:
     return sorted(name for name in environ if _PREFIX.match(name) and name not in ours and not _OTHERS.fullmatch(name))
 
 
-def _near_misses(environ: Mapping[str, str], flags: Mapping[str, str | None]) -> list[str]:
-    """One in small letters may be a script's own, where the setting has a flag: `--data "$kvstore_data"`."""
+def describe_unknown_variables(environ: Mapping[str, str]) -> list[str]:
+    """Return the names of the unknown variables, each with the variable that was probably meant, if there is one."""
     return [
-        f"{name!r} in the environment is no setting: did you mean {_BY_NAME[near[0]].variable}?"
+        f"{name!r} (did you mean {meant.variable}?)" if (meant := _probably_meant(name)) else name
         for name in unknown_variables(environ)
-        if (near := difflib.get_close_matches(_plain(name), _BY_NAME, 1, _NEAR_MISS))
-        and (name.startswith("KVSTORE_") or flags.get(near[0]) is None)
     ]
+
+
+def _probably_meant(variable: str) -> Setting | None:
+    near = difflib.get_close_matches(_plain(variable), _BY_NAME, 1, _NEAR_MISS)
+    return _BY_NAME[near[0]] if near else None
+
+
+def _near_misses(environ: Mapping[str, str], flags: Mapping[str, str | None]) -> list[str]:
+    return [
+        f"{name!r} in the environment is no setting: did you mean {meant.variable}?"
+        for name in unknown_variables(environ)
+        if (meant := _probably_meant(name)) and _prevents_start(name, meant, flags)
+    ]
+
+
+def _prevents_start(variable: str, meant: Setting, flags: Mapping[str, str | None]) -> bool:
+    """Return whether a misspelt variable is an error. Otherwise it is only a warning.
+
+    An environment that an earlier release accepted must keep working, unless ignoring the variable would leave the
+    node unprotected. A name in lower case may be a script's own variable, as in `--tls-key "$kvstore_tls_key"`.
+    """
+    if meant.name in _SECURITY_SETTINGS:
+        return variable.startswith("KVSTORE_") or flags.get(meant.name) is None
+    if not variable.startswith("KVSTORE_"):
+        return False
+    name = variable.removeprefix("KVSTORE_").lower()
+    return bool(difflib.get_close_matches(name, _ORIGINAL_SETTINGS, 1, _NEAR_MISS))
 
 
 def _suggestion(name: str) -> str:

@@ -29,9 +29,9 @@ def serve_command(config: Path | None, **flags: str | None) -> int:
 
     SIGTERM and SIGINT drain and stop it. Flags go before the environment, that before the TOML file.
     """
-    from kvstore.config import ConfigError, load_config, unknown_variables  # noqa: PLC0415 - `serve --help` needs no configuration
+    from kvstore.config import ConfigError, describe_unknown_variables, load_config  # noqa: PLC0415 - `serve --help` needs no configuration
 
-    if unknown := unknown_variables(os.environ):
+    if unknown := describe_unknown_variables(os.environ):
         note(f"kvstore: in the environment, but no settings of a node: {', '.join(unknown)}")
     try:
         node_config = load_config(flags, os.environ, config)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 
 import structlog
 from msgspec import structs
@@ -56,19 +56,17 @@ async def known_topology(
         zones = {}
         if not config.new_cluster:
             return known
-    if not config.new_cluster and (contradiction(known, told) or misplaced(known, zones)):
-        is_in_place = bool(place) and facts.get(PLACE, b"").split()[:1] == [place.encode()]
-        if await _is_explained(config.name, known, told, is_in_place, ask):
-            return known
+    if not config.new_cluster:
+        if _is_started_elsewhere(config.name, known, told, _is_copy(facts, place)):
+            await _refuse_unless_changed(config, known, told, ask)
+        _warn_of_ignored_settings(config, known, contradiction(known, told) or misplaced(known, zones))
+        return known
     if (moved := misplaced(known, zones)) is not None:
         raise FolderUnusable(
             f"{config.data} belongs to a cluster whose zones can't be changed by settings, for they say who holds "
             f"which keys: {moved}. Nothing was touched; leave the zones out, or write them as they were, and see "
             "`kvstore cluster zone`"
         )
-    if not config.new_cluster:
-        _refuse_contradiction(config, known, told)
-        return known
     return await _of_copies(config, engine, known, told, place, now_ms)
 
 
@@ -91,14 +89,42 @@ async def _of_copies(
     return topology
 
 
-async def _is_explained(name: str, known: Topology, told: Addresses, is_in_place: bool, ask: Ask | None) -> bool:
-    """Whether settings that contradict a folder are those of a change: one that was made while its node was away, or a
-    new address for a folder that is no copy. Only members are called on which folder and settings agree."""
+def _is_copy(facts: Mapping[str, bytes], place: str) -> bool:
+    """Return whether the database is known to be a copy. Some file systems, and older releases, do not record that."""
+    recorded = facts.get(PLACE, b"").split()[:1]
+    return bool(place and recorded) and recorded != [place.encode()]
+
+
+def _is_started_elsewhere(name: str, known: Topology, told: Addresses, is_copy: bool) -> bool:
+    """Return whether the settings describe a copy at another address, or a whole cluster that has moved.
+
+    Any other difference may be another way to write the same addresses, so the node starts with the members that it
+    has stored. That is safe even for a copy: peers admit only the process that answers at the address they know.
+    """
+    own, (host, port) = known.by_name[name], told[name]
+    stored, given = Address(own.peer_host, own.peer_port), Address(host, port)
+    if len(known.members) == 1 or stored == given:
+        return False
+    is_same_socket = stored.port == given.port and stored.is_loopback and given.is_loopback
+    keeps_a_port = any(one.name in told and told[one.name][1] == one.peer_port for one in known.members)
+    return (is_copy and not is_same_socket) or not keeps_a_port
+
+
+async def _refuse_unless_changed(config: NodeConfig, known: Topology, told: Addresses, ask: Ask | None) -> None:
+    """Raise FolderUnusable, unless the members were changed while this node was down, which may explain its settings.
+
+    This asks only the members on whose addresses the data directory and the settings agree.
+    """
     agreed = [one for one in known.members if told.get(one.name) == (one.peer_host, one.peer_port)]
-    if is_in_place and told.keys() == known.by_name.keys() and told.keys() - {one.name for one in agreed} == {name}:
-        return True
     newest = None if ask is None else await ask(known, [Address(one.peer_host, one.peer_port) for one in agreed])
-    return isinstance(newest, Topology) and newest.is_changed
+    if not (isinstance(newest, Topology) and newest.is_changed):
+        raise FolderUnusable(
+            f"{config.data} belongs to a cluster whose members can't be changed by settings: "
+            f"{contradiction(known, told)}. Nothing was touched. If this folder is a copy (a backup, a rehearsal), or "
+            "the whole cluster has moved, add --new-cluster on each of its nodes: with all their keys they become a "
+            "cluster of their own, which never talks to the old one. Otherwise start this node with the members that "
+            "it knows, and see `kvstore cluster`"
+        )
 
 
 def _where_it_is_now(known: Topology, host: str, port: int, zone: str) -> Topology:
@@ -124,14 +150,12 @@ def _refuse_unless_owned(config: NodeConfig, found: bytes | None, mine: str, who
         )
 
 
-def _refuse_contradiction(config: NodeConfig, known: Topology, told: dict[str, tuple[str, int]]) -> None:
-    reason = contradiction(known, told)
-    if reason is not None:
-        raise FolderUnusable(
-            f"{config.data} belongs to a cluster whose members can't be changed by settings: {reason}. Nothing was "
-            "touched. If this folder is a copy (a backup, a rehearsal), or the whole cluster has moved, add "
-            "--new-cluster on each of its nodes: with all their keys they become a cluster of their own, which never "
-            "talks to the old one. Otherwise start this node with the members that it knows, and see `kvstore cluster`"
+def _warn_of_ignored_settings(config: NodeConfig, known: Topology, difference: str | None) -> None:
+    if difference is not None:
+        log.warning(
+            "the settings differ from the members stored in the data directory, and the stored members are used; "
+            "change members with `kvstore cluster`, or start copies with --new-cluster",
+            difference=difference,
         )
     if (config.replicas, config.partitions) != (known.replicas, known.partitions):
         log.warning("the folder goes before the settings, which only tell how a cluster begins",

@@ -95,3 +95,30 @@ async def test_a_cluster_of_one_goes_on_at_another_peer_address_and_in_another_z
     assert moved is not None
     assert moved.cluster_id == alone.cluster_id
     assert moved.members == (Member("n3", 2, "127.0.0.1", 4, "attic"),)
+
+
+@pytest.mark.parametrize(
+    "members",
+    [
+        "n1=db1:7101,n2=10.0.0.1:7102,n3=10.0.0.1:7103",
+        "n1=db1:7101,n2=db2:7102,n3=db3:7103",
+        "n1=10.0.0.1:9999,n3=10.0.0.1:7103",
+        "n3=10.0.0.1:7103",
+        "n1=10.0.0.1:7101,n2=10.0.0.1:7102,n3=10.0.0.1:7103,n4=10.0.0.1:7104",
+        "n1=10.0.0.1:7101@a,n2=10.0.0.1:7102@b,n3=10.0.0.1:7103@c",
+    ],
+)
+@pytest.mark.parametrize("recorded", [b"here", b""], ids=["the original", "written by an older release"])
+async def test_the_stored_members_win_over_settings_that_are_written_differently(members: str, recorded: bytes) -> None:
+    engine = await copy(place=recorded)
+    assert await known_topology(replace(told(members), new_cluster=False), engine, "here", 0) == KNOWN
+
+
+@pytest.mark.parametrize(
+    ("members", "place"),
+    [("n1=db1:7101,n2=db2:7102,n3=db3:7103", "there"), ("n1=db1:1,n2=db2:2,n3=db3:3", "here")],
+    ids=["a copy on other machines", "a cluster on other ports"],
+)
+async def test_a_data_directory_that_is_started_elsewhere_is_refused(members: str, place: str) -> None:
+    with pytest.raises(FolderUnusable, match="add --new-cluster"):
+        await known_topology(replace(told(members), new_cluster=False), await copy(), place, 0)

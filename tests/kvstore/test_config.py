@@ -12,7 +12,14 @@ from hypothesis import strategies as st
 
 from kvstore.addresses import parse_address, parse_members, parse_name
 from kvstore.cluster.levels import Level
-from kvstore.config import Address, ConfigError, MemberAddress, load_config, unknown_variables
+from kvstore.config import (
+    Address,
+    ConfigError,
+    MemberAddress,
+    describe_unknown_variables,
+    load_config,
+    unknown_variables,
+)
 from kvstore.settings import SETTINGS, Setting
 
 GOOD: dict[str, str | None] = {
@@ -105,11 +112,27 @@ def test_an_empty_variable_is_not_set(tmp_path: Path) -> None:
     assert (config.replicas, config.log_level, config.zone) == (1, "info", "")
 
 
-@pytest.mark.parametrize("name", ["KVSTORE_ZONE ", "\ufeffKVSTORE_ZONE", "export KVSTORE_ZONE", "kvstore_zone"])
-def test_a_variable_whose_name_was_read_wrongly_is_named(name: str) -> None:
+@pytest.mark.parametrize(
+    ("name", "meant"),
+    [("KVSTORE_ZONE ", "ZONE"), ("KVSTORE_ROOT_TOKEN", "ROOT_TOKEN_FILE"), ("\ufeffKVSTORE_TLS_CERT", "TLS_CERT")],
+)
+def test_a_misspelt_variable_is_refused(name: str, meant: str) -> None:
     (told,) = faults({name: "a"})
     assert repr(name) in told
-    assert "did you mean KVSTORE_ZONE?" in told
+    assert f"did you mean KVSTORE_{meant}?" in told
+
+
+@pytest.mark.parametrize(
+    ("name", "meant"),
+    [
+        *((name, "ZONE") for name in ("\ufeffKVSTORE_ZONE", "export KVSTORE_ZONE", "kvstore_zone")),
+        ("KVSTORE_JOINED", "JOIN"),
+        ("KVSTORE_OTEL_ENDPOINT", "OTLP_ENDPOINT"),
+    ],
+)
+def test_a_variable_that_an_earlier_release_ignored_is_only_a_warning(name: str, meant: str) -> None:
+    assert load_config(GOOD, {name: "a"}) == load_config(GOOD, {})
+    assert describe_unknown_variables({name: "a"}) == [f"{name!r} (did you mean KVSTORE_{meant}?)"]
 
 
 def test_every_fault_is_told_at_once(tmp_path: Path) -> None:
