@@ -1,7 +1,13 @@
-"""A leader with followers: one member gives the orders, all follow them, and when it goes the next takes over."""
+"""A leader with followers: one member gives the orders, all follow them, and when it goes the next takes over.
+
+Without arguments, three members take turns in one process. `python leader.py NAME` runs one member, which leads until
+it is stopped: start it twice with different names, stop the leader, and the standby takes over.
+"""
 
 import asyncio
+import math
 import os
+import sys
 
 import kvstore
 
@@ -10,20 +16,20 @@ MEMBERS = ("Ada", "Grace", "Edsger")
 STEPS_EACH = 2
 
 
-async def lead(client, name):
-    """Waits to be elected, and resigns after a few steps. Had it died, the next would lead when its lease is over."""
-    left = STEPS_EACH
+async def lead(client, name, steps=STEPS_EACH):
+    """Wait without limit to be elected, and resign after `steps`. If a leader dies, its lease of 5 s has to expire."""
+    left = steps
     while left:
         try:
             async with client.election("band", candidate=name, ttl=5) as election:
-                print(f"{name} leads in term {election.term}")
+                print(f"{name} leads in term {election.term}", flush=True)
                 while left:
                     # The fence refuses a leader that was deposed and does not know it yet.
                     await client.incr("band/step", fence=election)
                     left -= 1
                     await asyncio.sleep(0.2)
         except (kvstore.LockLost, kvstore.Fenced):
-            print(f"{name} was deposed, and stands again")
+            print(f"{name} was deposed, and stands again", flush=True)
 
 
 async def follow(client, name):
@@ -43,5 +49,10 @@ async def main():
         print("all have led, and all have followed")
 
 
+async def one_member(name):
+    async with kvstore.connect(ENDPOINTS, timeout=30) as client:
+        await lead(client, name, steps=math.inf)
+
+
 if __name__ == "__main__":
-    asyncio.run(main())
+    asyncio.run(one_member(sys.argv[1]) if len(sys.argv) > 1 else main())

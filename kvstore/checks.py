@@ -121,8 +121,15 @@ def lease_ms(said_ms: float) -> int:
 
 
 def wait_s(said_ms: float) -> float:
-    """How long to wait for a lock, in seconds."""
+    """Check how long one HTTP request may wait for a lock, and return it in seconds."""
     return time_ms("wait", said_ms, 0, lock_state.WAIT_S_MAX) / 1000
+
+
+def total_wait_s(seconds: float) -> float:
+    """Check how long a caller waits for a lock. There is no upper limit."""
+    if not seconds >= 0:
+        raise bad("wait", f"{seconds:g}s is out of range; it is 0 or more")
+    return seconds
 
 
 def value_size(size: int, bytes_max: int) -> None:

@@ -57,7 +57,7 @@ def elect_command() -> None:
 
     The leader of NAME is the holder of the lock NAME, and its term is the lock's fence: a write with
     `put --fence NAME=TERM` is refused once a later leader has written. So `lock run NAME -- COMMAND` runs a command
-    as leader. Exit code 4 when another leads, or the lead is lost.
+    as leader; with `--wait forever` it is a standby until then. Exit code 4 when another leads, or the lead is lost.
     """
 
 
@@ -84,7 +84,11 @@ def acquire_command(choices: Choices, /, *, name: str, owner: str | None, **wish
 @_on_store
 @click.pass_obj
 def campaign_command(choices: Choices, /, *, name: str, candidate: str | None, **wishes: Any) -> None:
-    """Lead NAME, if need be after its leader, and show the term and the token that renews it."""
+    """Lead NAME, if need be after its leader, and show the term and the token that renews it.
+
+    Without --wait, the command tries once. It does not renew the lease: use `elect renew`, or use
+    `lock run NAME --wait forever -- COMMAND` to lead for as long as a command runs.
+    """
     lease = _taken(choices, "the lead of", name, candidate, permits=1, **wishes)
     fields = {"name": name, "leader": lease.owner, "term": lease.fence, "token": lease.token}
     show_fields({**fields, "ttl": _seconds(lease.ttl)}, choices.output)

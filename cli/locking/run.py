@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import getpass
 import logging
+import math
 import os
 import re
 import signal
@@ -27,9 +28,10 @@ from kvstore.cli.choices import Choices
 from kvstore.cli.errors import CommandFailed, ExitCode
 from kvstore.cli.locking.command_process import CannotStart, CommandProcess, refuse_what_is_missing, take_signals
 from kvstore.cli.opening import store_of
-from kvstore.cli.options import DURATION, KEY, Command, option, store_options, together, variable_of
+from kvstore.cli.options import DURATION, KEY, Command, Read, option, store_options, together, variable_of
 from kvstore.cli.output import note, visible
 from kvstore.client.credentials import VARIABLES
+from kvstore.durations import seconds_of
 from kvstore.errors import KvstoreError, LockHeld, LockLost, NotAllowed
 
 if TYPE_CHECKING:
@@ -54,12 +56,27 @@ def _lock_token(context: click.Context, parameter: click.Parameter, given: str |
     )
 
 
+def _wait_seconds(text: str) -> float:
+    """Parse the value of --wait. Raises ValueError."""
+    if text.lower() in ("forever", "inf"):
+        return math.inf
+    try:
+        return seconds_of(text)
+    except ValueError as error:
+        raise ValueError(f"{error}, or `forever` to wait without limit") from None
+
+
 name_argument = click.argument("name", type=KEY)
 token_argument = click.argument("token", envvar="KVSTORE_LOCK_TOKEN", required=False, callback=_lock_token)
 lease_options = together(
     [
         option("--ttl", type=DURATION, default="10s", help="The lease: it lasts so long unrenewed."),
-        option("--wait", type=DURATION, default="0s", help="Stand in line so long, at most 10m."),
+        option(
+            "--wait",
+            type=Read("duration", _wait_seconds),
+            default="0s",
+            help="How long to wait while others hold it: 30s, 12h, or `forever`. The wait goes on through an outage.",
+        ),
     ]
 )
 permits_option = option(

@@ -213,7 +213,7 @@ class Drive(Watched):
             context.transport.send(slot, context.under(self.epoch, request), round_.on_answer)
 
     def _pause(self, pause: Pause) -> None:
-        longest = min(BACKOFF_S_MIN * 2.0**pause.attempt, BACKOFF_S_MAX)
+        longest = min(BACKOFF_S_MIN * 2.0 ** min(pause.attempt, 64), BACKOFF_S_MAX)
         delay = longest * (0.5 + self._context.random.random() / 2)
         asyncio.get_running_loop().call_later(delay, self._resume)
 

@@ -19,6 +19,7 @@ from collections.abc import Callable
 from functools import partial
 
 from kvstore.cluster.coordination.drive import BUDGET_SHARE, Context
+from kvstore.cluster.locks.line import STAMPS_PER_MS
 from kvstore.cluster.locks.lock_state import Wish
 from kvstore.cluster.locks.outcomes import (
     AcquireOutcome,
@@ -111,12 +112,13 @@ class LockDesk:
     # -- what clients ask --------------------------------------------------------------------------------------
 
     async def acquire(
-        self, key: bytes, wish: Wish, wait_s: float, timeout_s: float, client: Client
+        self, key: bytes, wish: Wish, wait_s: float, timeout_s: float, client: Client, waited_s: float = 0.0
     ) -> AcquireOutcome | None:
         """See ClusterLocks. None where the wait is over, or nobody is there any more to be told."""
         deadline_s = self._clock.monotonic_s() + wait_s
         self._numbers += 1
-        waiting = Waiting(key, self._own_slot, self._numbers, 0, wish)
+        stamp = max(1, self._clock.wall_ms() - round(waited_s * 1000)) * STAMPS_PER_MS if waited_s else 0
+        waiting = Waiting(key, self._own_slot, self._numbers, stamp, wish)
         while True:
             waiter = _Waiter(waiting, client, wait_s > 0, self._clock.monotonic_s())
             left_s = deadline_s - waiter.confirmed_s if waiter.waits else timeout_s

@@ -81,13 +81,14 @@ class ClusterLocks:
     # -- what clients ask --------------------------------------------------------------------------------------
 
     async def acquire(
-        self, name: str, wish: Wish, wait_s: float, timeout_s: float, client: outcomes.Client
+        self, name: str, wish: Wish, wait_s: float, timeout_s: float, client: outcomes.Client, waited_s: float = 0.0
     ) -> outcomes.AcquireOutcome:
         """Takes the lock, if need be after waiting in the order of arrival for up to wait_s.
 
         A client that has gone meanwhile is passed over; what is answered then reaches nobody.
+        `waited_s` is how long the client has waited in earlier requests. It is queued as if it had arrived then.
         """
-        outcome = await self.desk.acquire(lock_key(name), wish, wait_s, timeout_s, client)
+        outcome = await self.desk.acquire(lock_key(name), wish, wait_s, timeout_s, client, waited_s)
         if outcome is not None:
             return outcome
         shown = await self.show(name, timeout_s) if client.is_here else None

@@ -13,7 +13,8 @@ from typing import Any, Concatenate, ParamSpec, Self, TypeVar
 from kvstore.client import prefixes
 from kvstore.client.arguments import checked_for_batch, json_of, maybe, seconds_of, text_of, whole_of
 from kvstore.client.keys import AsyncKeys, AsyncSession, told
-from kvstore.client.locking import AsyncElection, AsyncHold, AsyncLock, Clock
+from kvstore.client.lease_keeper import Clock
+from kvstore.client.locking import AsyncElection, AsyncHold, AsyncLock
 from kvstore.client.store import Opened, Results, Store, Terms
 from kvstore.client.values import Consistency, Count, Decision, Entry, LockInfo, LockInfos, Operation
 from kvstore.client.watching import AsyncWatch
@@ -221,7 +222,8 @@ class AsyncClient(AsyncKeys):
         """A lock, for `async with` or acquire() and release(). Nothing is sent yet.
 
         ttl: seconds that a dead holder keeps it; a living one renews it in the background. wait: how long to wait
-        for it; None is 10 minutes, 0 tries once. permits: how many may hold it at once.
+        for it, in seconds; None is 10 minutes, 0 tries once, and math.inf waits without limit. permits: how many may
+        hold it at once. Create one object for each thread or task.
         """
         name, owner = text_of("a lock's name", name), maybe(text_of, "owner", owner)
         return self._hold(AsyncLock, name, owner, ttl, wait, permits)
@@ -250,7 +252,10 @@ class AsyncClient(AsyncKeys):
     def election(
         self, name: str, *, candidate: str | None = None, ttl: float = 10.0, wait: float | None = None
     ) -> AsyncElection:
-        """An election, for `async with` (leads while the body runs) or campaign() and resign(). Nothing is sent yet."""
+        """An election, for `async with` (leads while the body runs) or campaign() and resign(). Nothing is sent yet.
+
+        A candidate waits without limit, unless `wait` gives a number of seconds.
+        """
         name, candidate = text_of("an election's name", name), maybe(text_of, "a candidate", candidate)
         return self._hold(AsyncElection, name, candidate, ttl, wait)
 

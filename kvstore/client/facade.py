@@ -20,7 +20,7 @@ from typing import Any, Concatenate, ParamSpec, Self, TypeVar
 from kvstore.client.asynchronous import AsyncClient, Pages
 from kvstore.client.background_loop import BackgroundLoop
 from kvstore.client.keys import AsyncKeys, AsyncSession
-from kvstore.client.locking import AsyncElection, AsyncHold, AsyncLock
+from kvstore.client.locking import Acquisition, AsyncElection, AsyncHold, AsyncLock
 from kvstore.client.store import CALLER, Store
 from kvstore.client.updating import UPDATE_S, Change, Tries, as_one_of_several
 from kvstore.client.values import Consistency, Entry, Fence, Fencing, Leader, Written
@@ -37,7 +37,7 @@ OnLoop = Callable[[Callable[[], Coroutine[Any, Any, Any]]], Any]
 class Hold:
     """What locks and elections have in common: taking, keeping and giving back a lease. A context manager.
 
-    One object holds at most once at a time, and may be used again afterwards.
+    One object holds one grant at a time. It can be used again after a release, or after the lock was lost.
     """
 
     def __init__(self, run: OnLoop, hold: AsyncHold) -> None:
@@ -67,23 +67,35 @@ class Hold:
         """Begins the lease anew, now. The background does so by itself. Raises LockLost."""
         self._run(self._hold.renew)
 
-    def _take(self) -> None:
+    def _take(self, *, is_block: bool = False) -> None:
+        acquisition = Acquisition(threading.current_thread(), is_block)
+        self._run_or_undo(partial(self._hold._acquire, acquisition), acquisition)
+
+    def _release(self) -> None:
+        current = self._hold._current
+        is_granted = current is not None and current.keeper is not None
+        self._run_or_undo(self._hold.give_back, current if is_granted else None)
+
+    def _run_or_undo(self, work: Callable[[], Coroutine[Any, Any, None]], acquisition: Acquisition | None) -> None:
+        """Run the work. If this thread is interrupted, by Ctrl-C for example, release what the acquisition holds."""
         try:
-            self._run(self._hold.take)
+            self._run(work)
         except (KvstoreError, RuntimeError):
             raise
-        except BaseException:  # interrupted: it may be held by now, and nobody would give it back
-            with contextlib.suppress(KvstoreError, RuntimeError):
-                self._run(self._hold.give_back)
+        except BaseException:
+            if acquisition is not None:
+                with contextlib.suppress(KvstoreError, RuntimeError):
+                    self._run(partial(self._hold._undo, acquisition))
             raise
 
     def __enter__(self) -> Self:
-        self._take()
+        self._take(is_block=True)
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        block = self._hold._block
         try:
-            self._run(self._hold.leave)
+            self._run_or_undo(partial(self._hold._exit_block, block), block)
         except LockLost as lost:
             if error is None:
                 raise
@@ -109,7 +121,7 @@ class Lock(Hold):
 
     def release(self) -> None:
         """Gives it back. Raises LockLost if it was lost."""
-        self._run(self._hold.give_back)
+        self._release()
 
 
 class Election(Hold):
@@ -132,12 +144,12 @@ class Election(Hold):
         return self.is_held
 
     def campaign(self) -> None:
-        """Waits to be the leader, and stays it until resign(). Raises LockHeld when the wait is over."""
+        """Wait to become the leader, and lead until resign(). Raises LockHeld if a limited wait ends first."""
         self._take()
 
     def resign(self) -> None:
         """Leads no more. Raises LockLost if that was so already."""
-        self._run(self._hold.give_back)
+        self._release()
 
     def leader(self) -> Leader | None:
         """Who leads, whoever it is; None while nobody does."""

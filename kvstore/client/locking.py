@@ -6,145 +6,75 @@
 When the lock is lost the body is cancelled, and leaving it raises LockLost: as asyncio.timeout() does it, so that
 a cancellation from outside is never taken for ours, nor ours for one from outside.
 
-Until when may a holder believe that it holds the lock? It counts from before it sent what got it the lease, by its own
-monotonic clock; whoever may take the lock over counts from after it saw the grant. So the holder's count ends first,
-whatever the clocks of the day say and however long messages take: see cluster/locks/lease_watch.py. What it can't see
-is a machine that sleeps with its clock stopped, or a pause between looking at the clock and acting; for those there is
-the fence.
+An object stands for one grant at a time, because `fence=lock` and release() cannot tell which grant their caller
+means. It refuses to acquire while another thread or task may still be using the previous grant, even an expired one.
 """
 
 from __future__ import annotations
 
 import asyncio
+import inspect
 import logging
+import math
 import os
 import socket
+import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from contextlib import suppress
-from typing import Self
+from dataclasses import dataclass, field
+from typing import Any, Self, TypeVar
 
-from kvstore.client.store import WAIT_S_MAX, Opened, Store
+from kvstore.client.lease_keeper import Clock, LeaseKeeper
+from kvstore.client.store import TEMPORARY_ERRORS, WAIT_S_MAX, Opened, Store
 from kvstore.client.values import Fence, Leader, Lease
-from kvstore.errors import KvstoreError, LockLost, NoNodeReachable, NotAllowed, OutcomeUnknown, Unavailable
+from kvstore.errors import KvstoreError, LockLost
 
-RENEWED_AFTER = 1 / 3
-"""Of the lease: two tries may fail and the third still comes in time."""
-RETRY_AFTER = 1 / 20
-"""Of the lease: how soon a renewal that failed is tried again."""
 GIVE_BACK_S = 1.0
-"""For a lock that was granted and can't be used: the lease frees it anyway, only later."""
+"""The timeout for releasing a grant that cannot be used. If the release fails, the lease expires anyway."""
+RETRY_S = 0.2
+"""The pause before a waiter tries again to confirm its grant."""
 
-Clock = Callable[[], float]
-"""Seconds that never go back, such as time.monotonic."""
+Function = TypeVar("Function", bound=Callable[..., Any])
 
 log = logging.getLogger("kvstore.client")
 
 
-class LeaseKeeper:
-    """Keeps one lease: knows when it is over, and renews it from when start() is called until stop()."""
+@dataclass(eq=False)
+class Acquisition:
+    """One call of acquire(), or one `with` block, and the grant that it obtained."""
 
-    def __init__(
-        self, store: Store, lease: Lease, sent_s: float, on_lost: Callable[[], None], clock: Clock = time.monotonic
-    ) -> None:
-        """sent_s: when what got the lease was sent, by the clock. on_lost is called once, by start()'s task."""
-        self.lease = lease
-        self._store, self._clock, self._on_lost = store, clock, on_lost
-        self._since_s = sent_s
-        self._lost_because = ""
-        self._refusal: NotAllowed | None = None
-        self._task: asyncio.Task[None] | None = None
-        self._pid = os.getpid()
+    caller: threading.Thread | asyncio.Task[Any] | None
+    is_block: bool = False
+    keeper: LeaseKeeper | None = None
+    task: asyncio.Task[Any] | None = None
+    """The task that is waiting for the lock, until the wait ends."""
+    pid: int = field(default_factory=os.getpid)
 
-    @property
-    def is_inherited(self) -> bool:
-        """Whether a parent process holds it, renews it and gives it back; we know its fence."""
-        return self._pid != os.getpid()
+    def is_used_by_another_than(self, other: Acquisition) -> bool:
+        """Return whether this acquisition belongs to a thread or task that still runs, and is not `other`'s caller."""
+        caller = self.caller
+        if caller is None or caller is other.caller or self.pid != other.pid:
+            return False
+        return caller.is_alive() if isinstance(caller, threading.Thread) else not caller.done()
 
-    @property
-    def is_held(self) -> bool:
-        """Whether the lease surely is not over."""
-        return not self._lost_because and self.left_s > 0
 
-    @property
-    def left_s(self) -> float:
-        """Until the lease is over if it is not renewed; below 0 when it is."""
-        return self._since_s + self.lease.ttl - self._clock()
-
-    @property
-    def due_in_s(self) -> float:
-        """Until it is time for the next renewal; below 0 when it was."""
-        return self._since_s + self.lease.ttl * RENEWED_AFTER - self._clock()
-
-    def lost(self) -> LockLost:
-        """What who holds it no longer is told."""
-        why = self._lost_because or "its lease is over, and it was not renewed in time"
-        detail = f"The lock {self.lease.name!r} is no longer held: {why}. Others may hold it; stop what it guards."
-        lost = LockLost(detail, fence=self.lease.fence)
-        lost.__cause__ = self._refusal
-        return lost
-
-    async def renew(self) -> None:
-        """Begins the lease anew. Raises LockLost, and what the store raises: then it runs on as it did."""
-        sent_s, left_s = self._clock(), self.left_s
-        if not self.is_held:
-            raise self.lost()
-        try:
-            async with asyncio.timeout(left_s):
-                await self._store.renew(self.lease.name, self.lease.token, timeout_s=min(left_s, self._store.timeout_s))
-        except LockLost as error:
-            self._lost_because = error.detail.rstrip(".")
-            raise self.lost() from error
-        except TimeoutError:
-            raise self.lost() from None
-        self._since_s = max(self._since_s, sent_s)
-
-    def start(self) -> None:
-        """Renews in the background."""
-        work = self._keep()
-        self._task = asyncio.get_running_loop().create_task(work, name=f"lease of {self.lease.name}")
-
-    async def stop(self) -> None:
-        """Ends what start() began, and waits for that; what another event loop did has ended with it."""
-        task = self._task
-        if task is not None and task is not asyncio.current_task() and task.get_loop() is asyncio.get_running_loop():
-            task.cancel()
-            await asyncio.wait([task])
-
-    async def _keep(self) -> None:
-        pause_s = self.due_in_s
-        while True:
-            await asyncio.sleep(pause_s)
-            pause_s = await self._renewed()
-            if not self.is_held:
-                self._lost_because = self._lost_because or "its lease is over, and it could not be renewed in time"
-                log.warning("the lock %r is lost: %s", self.lease.name, self._lost_because)
-                self._on_lost()
-                return
-
-    async def _renewed(self) -> float:
-        """Tries once; returns the seconds until the next time."""
-        try:
-            await self.renew()
-        except LockLost:
-            return 0.0
-        except NotAllowed as error:  # asking again won't help
-            self._refusal, self._lost_because = error, f"its renewal was refused ({error.detail.rstrip('.')})"
-            return 0.0
-        except KvstoreError as error:
-            log.info("the lock %r was not renewed and is tried again: %s", self.lease.name, error)
-        except Exception:
-            log.exception("the lock %r could not be renewed", self.lease.name)
-        else:
-            return max(self.due_in_s, 0.0)
-        return max(min(self.lease.ttl * RETRY_AFTER, self.left_s), 0.0)
+def _coroutine_function(function: Function) -> Function:
+    """Mark a plain function that returns a coroutine, so that introspection and mocks treat it like `async def`."""
+    if hasattr(inspect, "markcoroutinefunction"):
+        inspect.markcoroutinefunction(function)
+    else:  # Python 3.11
+        vars(function)["_is_coroutine"] = vars(asyncio.coroutines)["_is_coroutine"]
+    return function
 
 
 class AsyncHold:
     """What locks and elections have in common: taking, keeping and giving back a lease. A context manager.
 
-    One object holds at most once at a time, and may be used again afterwards.
+    One object holds one grant at a time. It can be used again after a release, or after the lock was lost.
     """
+
+    _DEFAULT_WAIT_S = WAIT_S_MAX
 
     def __init__(
         self,
@@ -157,14 +87,19 @@ class AsyncHold:
         permits: int = 1,
         clock: Clock = time.monotonic,
     ) -> None:
-        """wait_s: None is as long as can be; 0 tries once."""
+        """`wait_s` may be infinite. 0 tries once, and None selects the default of the class."""
         self.name = name
         self.owner = default_owner() if owner is None else owner
         """Who it is, for people who look."""
         self._opened, self._clock = opened, clock
-        self._ttl_s, self._wait_s, self._permits = ttl_s, WAIT_S_MAX if wait_s is None else wait_s, permits
-        self._keeper: LeaseKeeper | None = None
-        self._is_lost = asyncio.Event()
+        self._ttl_s, self._permits = ttl_s, permits
+        self._wait_s = self._DEFAULT_WAIT_S if wait_s is None else wait_s
+        self._current: Acquisition | None = None
+        """The acquisition that is waiting, holds the lock, or has lost it and was not released yet."""
+        self._block: Acquisition | None = None
+        """The acquisition whose `with` block has not been left yet."""
+        self._releasing: asyncio.Task[None] | None = None
+        """The latest release, until a caller has seen its result."""
         self._body: asyncio.Task[object] | None = None
         self._is_cancelling = False
         self._cancelling_before = 0
@@ -172,7 +107,8 @@ class AsyncHold:
     @property
     def is_held(self) -> bool:
         """Whether it is surely held now: taken, and its lease not over."""
-        return self._keeper is not None and self._keeper.is_held
+        keeper = self._keeper
+        return keeper is not None and keeper.is_held
 
     @property
     def fenced(self) -> Fence:
@@ -192,54 +128,143 @@ class AsyncHold:
         """Begins the lease anew, now. The background does so by itself. Raises LockLost."""
         await self._held().renew()
 
-    async def take(self) -> None:
-        """acquire() or campaign(), whichever it is called."""
-        if self._keeper is not None:
-            raise RuntimeError(f"{self.name!r} is held by this object already; make another to take it twice")
-        store = await self._opened()
-        sent_s = self._clock()
-        lease = await store.acquire(
-            self.name, owner=self.owner, ttl_s=self._ttl_s, wait_s=self._wait_s, permits=self._permits, timeout_s=None
-        )
-        keeper = LeaseKeeper(store, lease, sent_s, self._lost, self._clock)
-        if keeper.due_in_s <= 0:  # it had to wait: nobody knows how much of the lease was left when the answer came
-            keeper = await self._renewed_first(store, keeper)
-        self._keeper = keeper
-        self._is_lost.clear()
-        keeper.start()
+    @_coroutine_function
+    def take(self) -> Coroutine[Any, Any, None]:
+        """Acquire the lock. This is what acquire() and campaign() do.
+
+        It is not an `async def`, so that the caller is the task that calls it, even if another task awaits it, as in
+        `asyncio.wait_for(lock.acquire(), 5)`.
+        """
+        try:
+            caller = asyncio.current_task()
+        except RuntimeError:  # no loop runs yet, as in run_until_complete(lock.acquire())
+            caller = None
+        return self._acquire(Acquisition(caller))
 
     async def until_lost(self, margin_s: float = 0.0) -> None:
         """Waits until it is held no more, or no renewal came through until so many seconds of the lease are left."""
         keeper = self._held()
-        while keeper.is_held and keeper.left_s > margin_s:
+        while keeper is self._keeper and keeper.is_held and keeper.left_s > margin_s:
             with suppress(TimeoutError):
                 async with asyncio.timeout(keeper.left_s - margin_s):
-                    await self._is_lost.wait()
-
-    async def _renewed_first(self, store: Store, waited: LeaseKeeper) -> LeaseKeeper:
-        lease = waited.lease
-        keeper = LeaseKeeper(store, lease, self._clock(), self._lost, self._clock)
-        try:
-            await keeper.renew()
-        except LockLost:
-            raise
-        except BaseException:
-            try:
-                await store.release(self.name, lease.token, timeout_s=GIVE_BACK_S)
-            except KvstoreError as error:
-                log.info("the lock %r frees itself in %g s: %s", self.name, lease.ttl, error)
-            raise
-        return keeper
+                    await keeper.has_ended.wait()
+                if keeper is self._keeper and keeper.is_held:  # the client was closed, and the lease is running out
+                    await asyncio.sleep(keeper.left_s - margin_s)
 
     async def give_back(self) -> None:
-        """release() or resign(). Raises LockLost, and what the store raises; free for another time in any case.
+        """Release the lock. This is what release() and resign() do. Raises LockLost, and what the store raises.
 
-        In a forked child the lock stays the parent's.
+        If the call is cancelled, the release goes on in the background, and a second call waits for it. In a forked
+        child, the lock stays with the parent.
         """
-        keeper, self._keeper = self._keeper, None
-        if keeper is None:
+        if self._keeper is None and self._releasing is None:
             raise RuntimeError(f"{self.name!r} is not held by this object")
-        await keeper.stop()
+        await self._release()
+
+    async def abandon(self) -> None:
+        """Stop renewing the lock, and let a release that is under way finish. The client calls this when it closes."""
+        if (keeper := self._keeper) is not None:
+            keeper.stop()
+            await keeper.stopped()
+        await self._wait_for_release()
+
+    # -- acquiring --------------------------------------------------------------------------------------------------
+
+    async def _acquire(self, acquisition: Acquisition) -> None:
+        self._refuse_if_in_use(acquisition)
+        lost, self._current = self._keeper, acquisition
+        acquisition.task = asyncio.current_task()
+        try:
+            if lost is not None:
+                lost.stop()
+            store = await self._opened()
+            await self._wait_for_release()
+            if lost is not None and not lost.is_refused and not lost.is_inherited:
+                await self._discard(store, lost.lease)  # the store may count the old lease for longer than we did
+            acquisition.keeper = await self._wait_for_grant(store)
+        except BaseException:
+            if self._current is acquisition:
+                self._current = None
+            raise
+        finally:
+            acquisition.task = None
+        if acquisition.is_block:
+            self._block = acquisition
+        acquisition.keeper.start()
+
+    def _refuse_if_in_use(self, new: Acquisition) -> None:
+        current, block = self._current, self._block
+        if self.is_held:
+            problem = "is held by this object already"
+        elif current is not None and current.task is not None and current.pid == new.pid:
+            problem = "is being acquired through this object already"
+        elif block is not None and block.pid == new.pid and (new.is_block or block.caller is not new.caller):
+            problem = "is in use by a `with` block of this object that has not ended"
+        elif current is not None and current.is_used_by_another_than(new):
+            problem = "was lost by another thread or task, which has not released this object yet"
+        else:
+            return
+        raise RuntimeError(f"{self.name!r} {problem}; create a separate object for each thread or task that needs it")
+
+    async def _wait_for_grant(self, store: Store) -> LeaseKeeper:
+        """Wait until the lock is granted with most of its lease ahead."""
+        end_s, wait_s = self._clock() + self._wait_s, self._wait_s
+        while True:
+            sent_s = self._clock()
+            lease = await store.acquire(
+                self.name, owner=self.owner, ttl_s=self._ttl_s, wait_s=wait_s, permits=self._permits, timeout_s=None
+            )
+            keeper = LeaseKeeper(store, lease, sent_s, self._lost, self._clock)
+            if keeper.due_in_s > 0:
+                return keeper
+            try:
+                return await self._confirm(store, lease, end_s)
+            except LockLost:  # the grant expired before we could use it, for example while this process was paused
+                if (wait_s := end_s - self._clock()) <= 0:
+                    raise
+            except BaseException:
+                await self._in_background(self._discard(store, lease))
+                raise
+
+    async def _confirm(self, store: Store, lease: Lease, end_s: float) -> LeaseKeeper:
+        """Renew a grant that came after a wait, because nobody knows how much of its lease is left."""
+        while True:
+            keeper = LeaseKeeper(store, lease, self._clock(), self._lost, self._clock)
+            try:
+                await store.renew(self.name, lease.token, timeout_s=min(lease.ttl, store.timeout_s))
+            except TEMPORARY_ERRORS:
+                if self._clock() + RETRY_S >= end_s:
+                    raise
+                await asyncio.sleep(RETRY_S)
+                continue
+            if keeper.is_held:
+                return keeper
+            if self._clock() >= end_s:
+                raise keeper.lost()
+
+    async def _undo(self, acquisition: Acquisition) -> None:
+        """Leave nothing of an acquisition whose thread was interrupted. Other acquisitions are not affected."""
+        if acquisition.task is not None:
+            acquisition.task.cancel()
+            await asyncio.wait([acquisition.task])
+        if self._block is acquisition:
+            await self._exit_block(acquisition)
+        elif self._current is acquisition:
+            await self._release()
+
+    # -- releasing --------------------------------------------------------------------------------------------------
+
+    async def _release(self) -> None:
+        """Release the current grant, or wait for the release that an earlier, cancelled call began."""
+        if (keeper := self._keeper) is not None:
+            self._current = None
+            keeper.stop()
+            await self._in_background(self._send_release(keeper))
+        elif self._releasing is not None:
+            await self._result_of(self._releasing)
+
+    async def _send_release(self, keeper: LeaseKeeper) -> None:
+        await keeper.stopped()
         if keeper.is_inherited:
             return
         if not keeper.is_held:
@@ -247,10 +272,36 @@ class AsyncHold:
         store = await self._opened()
         await store.release(self.name, keeper.lease.token, timeout_s=min(keeper.left_s, store.timeout_s))
 
-    async def abandon(self) -> None:
-        """Stops renewing what is held, if it is: the client closes."""
-        if self._keeper is not None:
-            await self._keeper.stop()
+    async def _discard(self, store: Store, lease: Lease) -> None:
+        """Try to release a grant that nobody uses."""
+        try:
+            await store.release(self.name, lease.token, timeout_s=GIVE_BACK_S)
+        except KvstoreError as error:
+            log.info("an unused grant of the lock %r was not released, and ends with its lease: %s", self.name, error)
+
+    async def _in_background(self, release: Coroutine[Any, Any, None]) -> None:
+        """Run a release in a task of its own, so that cancelling the caller does not cancel it."""
+        task = self._releasing = asyncio.get_running_loop().create_task(release, name=f"release of {self.name}")
+        task.add_done_callback(lambda done: done.cancelled() or done.exception())  # nobody may be left to see it
+        await self._result_of(task)
+
+    async def _result_of(self, task: asyncio.Task[None]) -> None:
+        if task.get_loop() is asyncio.get_running_loop():
+            await asyncio.wait([task])
+        if self._releasing is task:
+            self._releasing = None
+        if task.done() and not task.cancelled():
+            task.result()
+
+    async def _wait_for_release(self) -> None:
+        if self._releasing is not None:
+            with suppress(KvstoreError, RuntimeError):
+                await self._result_of(self._releasing)
+
+    @property
+    def _keeper(self) -> LeaseKeeper | None:
+        current = self._current
+        return None if current is None else current.keeper
 
     def _held(self) -> LeaseKeeper:
         keeper = self._keeper
@@ -265,7 +316,7 @@ class AsyncHold:
     async def __aenter__(self) -> Self:
         body = asyncio.current_task()
         assert body is not None
-        await self.take()
+        await self._acquire(Acquisition(body, is_block=True))
         self._body, self._cancelling_before = body, body.cancelling()
         return self
 
@@ -273,7 +324,7 @@ class AsyncHold:
         body, self._body = self._body, None
         is_ours = self._uncancelled(body, error) if self._is_cancelling and body is not None else False
         try:
-            await self.leave()
+            await self._exit_block(self._block)
         except LockLost as lost:
             if error is None or is_ours:
                 raise lost from error
@@ -285,12 +336,17 @@ class AsyncHold:
             return
         try:
             await self.give_back()
-        except (OutcomeUnknown, Unavailable, NoNodeReachable) as error:
+        except TEMPORARY_ERRORS as error:
             log.warning("the lock %r was not given back and frees itself within its lease: %s", self.name, error)
+
+    async def _exit_block(self, block: Acquisition | None) -> None:
+        """End a `with` block. A block that has ended already leaves a later grant alone."""
+        if block is self._block:
+            self._block = None
+            await self.leave()
 
     def _lost(self) -> None:
         """Ends the body of an `async with`."""
-        self._is_lost.set()
         if self._body is not None and not self._is_cancelling:
             self._is_cancelling = True
             self._body.cancel(f"the lock {self.name!r} is lost")
@@ -310,12 +366,13 @@ class AsyncLock(AsyncHold):
         """The number of this grant; it grows with each. Raises LockLost when it is not held any more."""
         return self.fenced.fence
 
-    async def acquire(self) -> None:
+    @_coroutine_function
+    def acquire(self) -> Coroutine[Any, Any, None]:
         """Takes it and renews it in the background until release(). Raises LockHeld when the wait is over.
 
         Without `async with` nothing is cancelled when it is lost: ask is_held or check().
         """
-        await self.take()
+        return self.take()
 
     async def release(self) -> None:
         """Gives it back. Raises LockLost if it was lost."""
@@ -324,6 +381,8 @@ class AsyncLock(AsyncHold):
 
 class AsyncElection(AsyncHold):
     """Who leads: the lock of the same name, seen as leadership. Its fence is the term."""
+
+    _DEFAULT_WAIT_S = math.inf
 
     @property
     def candidate(self) -> str:
@@ -340,9 +399,10 @@ class AsyncElection(AsyncHold):
         """Whether this one surely leads now."""
         return self.is_held
 
-    async def campaign(self) -> None:
-        """Waits to be the leader, and stays it until resign(). Raises LockHeld when the wait is over."""
-        await self.take()
+    @_coroutine_function
+    def campaign(self) -> Coroutine[Any, Any, None]:
+        """Wait to become the leader, and lead until resign(). Raises LockHeld if a limited wait ends first."""
+        return self.take()
 
     async def resign(self) -> None:
         """Leads no more. Raises LockLost if that was so already."""

@@ -23,7 +23,7 @@ from msgspec import Struct
 
 from kvstore.client import values
 from kvstore.client.events import News
-from kvstore.errors import KvstoreError
+from kvstore.errors import KvstoreError, NoNodeReachable, OutcomeUnknown, Unavailable
 from kvstore.sessions import Versions
 
 Results = list[values.Value | values.Written | KvstoreError | None]
@@ -34,7 +34,9 @@ Part = tuple[int, str | None]
 TIMEOUT_S = 5.0
 """One call's deadline, unless it says otherwise."""
 WAIT_S_MAX = 600.0
-"""The longest that anybody waits for a lock in one call."""
+"""The longest wait that a node accepts in one request, and the default wait of a lock."""
+TEMPORARY_ERRORS = (Unavailable, NoNodeReachable, OutcomeUnknown)
+"""The errors of an outage: the same lock operation may succeed later."""
 CALLER: ContextVar[object] = ContextVar("caller", default=None)
 """The thread that waits for the call; None where the task that makes it is the caller."""
 
@@ -122,10 +124,10 @@ class Store(Protocol):
     async def acquire(
         self, name: str, *, owner: str, ttl_s: float, wait_s: float, permits: int, timeout_s: float | None
     ) -> values.Lease:
-        """Takes the lock, if need be after waiting for wait_s, which is apart from timeout_s. Raises LockHeld.
+        """Acquire the lock. Raise LockHeld if others still hold it after `wait_s` seconds, which may be infinite.
 
-        After OutcomeUnknown nobody knows the token: a grant that was made all the same ends with its lease. So it
-        does when the call is cancelled, unless the store can give it back.
+        `timeout_s` limits each step, not the wait. Once the store was reached, an outage does not end the wait. If the
+        call fails or is cancelled, the store releases any grant that it may have caused, in the background.
         """
         ...
 

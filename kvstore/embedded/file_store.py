@@ -174,7 +174,7 @@ class FileStore:
     ) -> values.Lease:
         """Takes the lock. When the call is cancelled, or fails, what may have been granted is given back."""
         token = secrets.token_hex(TOKEN_BYTES)
-        ttl_ms, wait_s = checks.lease_ms(ttl_s * 1000), checks.wait_s(wait_s * 1000)
+        ttl_ms, wait_s = checks.lease_ms(ttl_s * 1000), checks.total_wait_s(wait_s)
         wish = Wish(checks.owner("owner", owner), token_digest(token), ttl_ms, checks.permits(permits))
         lock, register = self._lock(name)
         wait = Wait(lock, register, self._times, wish, wait_s, self._random)

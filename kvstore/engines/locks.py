@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections import deque
 from collections.abc import Iterable
 from contextlib import aclosing, suppress
 from itertools import groupby, takewhile
@@ -20,13 +21,15 @@ from kvstore.engines import layout
 from kvstore.engines.calls import PASSING, PAUSE_S_MAX, Call, each
 from kvstore.engines.engine import Cell, Write
 from kvstore.engines.reading import wall_ms, whole
-from kvstore.errors import KvstoreError, LockHeld
+from kvstore.errors import KvstoreError, LockHeld, NoNodeReachable
 from kvstore.told import lock_held
 
 PLACE_S = 4.0
 """The lease of one who waits: so long a dead one holds up the line."""
 LOOK_S = 1.0
 """How often that is renewed."""
+LEASES_MAX = 32
+"""How many of its latest leases a waiter revokes when it gives up. Older ones carry no key, and expire."""
 HOLDS, WAITS = b'"holds"', b'"waits"'
 
 
@@ -64,11 +67,13 @@ async def held_below(call: Call, prefix: bytes) -> list[LockInfo]:
 class Wait:
     """One wish for a lock, until it is granted or given up."""
 
-    def __init__(self, call: Call, name: str, wish: Wish, wait_s: float) -> None:
+    def __init__(self, call: Call, name: str, wish: Wish, wait_s: float, *, was_reached: bool) -> None:
+        self.was_reached = was_reached
+        """Whether the engine is known to exist at its address. Only then does the wait go on through an outage."""
         self._call, self._engine, self._name, self._wish = call, call.engine, name, wish
         self._end_s = time.monotonic() + wait_s
         self._state_key, self._place = layout.lock_key(name), layout.lock_key(name, wish.token)
-        self._leases: list[int] = []
+        self._leases: deque[int] = deque(maxlen=LEASES_MAX)
         self._seen = 0
         """The revision of the last look."""
         self._changed: asyncio.Queue[bytes] = asyncio.Queue()
@@ -82,10 +87,11 @@ class Wait:
                     try:
                         if (outcome := await self._step()) is not None:
                             break
-                    except PASSING:
-                        if self._watching is None or self._left_s <= 0:
+                    except PASSING as error:
+                        self.was_reached |= not isinstance(error, NoNodeReachable)
+                        if not self.was_reached or self._left_s <= 0:
                             raise
-                        await asyncio.sleep(PAUSE_S_MAX)  # who stands in line outwaits an engine that is away
+                        await asyncio.sleep(PAUSE_S_MAX)
                         self._call.begin()
         finally:
             if self._watching is not None:
@@ -109,6 +115,7 @@ class Wait:
         """Looks at the lock, and does what is next."""
         found = await self._call.ask(whole, self._engine, *layout.span(self._state_key))
         lock, self._seen = Standing(self._name, found.cells), found.revision
+        self.was_reached = True
         if self._place in lock.held:  # by a commit whose answer was lost
             return lock.held[self._place]
         ahead = [*takewhile(self._place.__ne__, lock.line)]

@@ -57,6 +57,8 @@ class EngineStore:
         self._loop = asyncio.get_running_loop()
         self._turns: WeakValueDictionary[bytes, asyncio.Lock] = WeakValueDictionary()
         self._cleaning: set[asyncio.Task[None]] = set()
+        self._has_locked = False
+        """Whether a lock request has reached the engine. From then on, a failure means an outage and not a typo."""
 
     async def close(self) -> None:
         """Closes the connections, once the lines of locks are left."""
@@ -204,7 +206,8 @@ class EngineStore:
         """Takes the lock. When the call is cancelled, or fails, what may have been granted is given back."""
         token, call, ttl_ms = secrets.token_hex(24), self._call(timeout_s), checks.lease_ms(ttl_s * 1000)
         wish = Wish(checks.owner("owner", owner), token_digest(token), ttl_ms, checks.permits(permits))
-        wait = locks.Wait(call, checks.lock_name(name.encode()), wish, checks.wait_s(wait_s * 1000))
+        name, wait_s = checks.lock_name(name.encode()), checks.total_wait_s(wait_s)
+        wait = locks.Wait(call, name, wish, wait_s, was_reached=self._has_locked)
         try:
             grant = await wait.granted()
         except BaseException as error:
@@ -214,6 +217,8 @@ class EngineStore:
             if isinstance(error, LockHeld):
                 await asyncio.wait([leaving])
             raise
+        finally:
+            self._has_locked |= wait.was_reached
         return values.Lease(name, owner, token, grant.fence, ttl_s)
 
     async def renew(self, name: str, token: str, *, timeout_s: float | None) -> None:

@@ -265,6 +265,7 @@ TTL = "10s"
 """The lease of who asks for none: long enough for a pause of the process, short enough to wait for."""
 
 KV_LOCK_TOKEN, KV_NEW_TOKEN = istr("KV-Lock-Token"), istr("KV-New-Token")
+KV_WAITED = istr("KV-Waited")
 TOKEN_BYTES = 24
 """Of chance, in each token: nobody guesses 192 bits."""
 _NEW_TOKEN = re.compile("[0-9a-f]{32,256}")
@@ -344,6 +345,14 @@ def new_token(headers: Headers) -> str:
     if len(tokens) != 1 or not _NEW_TOKEN.fullmatch(tokens[0]):
         raise checks.bad(KV_NEW_TOKEN, "give one, of 32 to 256 hexadecimal digits in lower case, drawn by chance")
     return tokens[0]
+
+
+def waited_s(headers: Headers) -> float:
+    """Return how long the client has waited for the lock in earlier requests. Raises BadRequest."""
+    given = headers.getall(KV_WAITED, ["0s"])
+    if len(given) != 1:
+        raise checks.bad(KV_WAITED, "send this header only once")
+    return duration_ms(KV_WAITED, given[0]) / 1000
 
 
 def _wait_s(said: object) -> float:

@@ -155,10 +155,11 @@ class Leases:
         timeout_s, now_s = visit.choice.timeout_s, asyncio.get_running_loop().time
         if not wait_s:
             return await visit.service.locks.acquire(visit.name, wish, wait_s, timeout_s, client)
+        waited_s = bodies.waited_s(visit.head.headers)
         with visit.service.overload.waiters.place():
             started_s = now_s()
             try:
-                return await visit.service.locks.acquire(visit.name, wish, wait_s, timeout_s, client)
+                return await visit.service.locks.acquire(visit.name, wish, wait_s, timeout_s, client, waited_s)
             finally:
                 visit.service.metrics.lock_waits.observe(now_s() - started_s)
 

@@ -193,7 +193,7 @@ def test_what_can_not_mean_anything_is_exit_code_2(cli: Cli, name: str) -> None:
     for arguments in (
         ("lock", "acquire", name, "--ttl", "1ms"),
         ("lock", "acquire", name, "--ttl", "2h"),
-        ("lock", "acquire", name, "--wait", "1h"),
+        ("lock", "acquire", name, "--wait", "always"),
         ("lock", "acquire", name, "--permits", "0"),
         ("lock", "acquire", name, "--owner", ""),
         ("lock", "acquire", name, "--owner", "x" * 257),

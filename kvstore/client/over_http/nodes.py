@@ -67,12 +67,16 @@ REQUESTS_MAX = 128
 """Of one client under way at once, without those that wait for a lock: more would only queue in the nodes."""
 FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.05, 1.0
 """Before a node that could not help is asked again. A cluster routes around a lost node within a second or so."""
+DOUBLINGS_MAX = 16
+"""The pause is at its longest well before this many failures. Without a limit, the power would overflow a float."""
 MARGIN_SHARE, MARGIN_S_MAX = 0.1, 0.5
 """How much less time a node is given than is left, so that its answer still gets here."""
 NODE_TIMEOUT_S_MAX = 60.0
 """No node takes more."""
 IN_LINE_S = 1.0
 """A wait for a lock that breaks off sooner is no sign that anybody keeps a line for us."""
+WAITED_S_MIN = 0.05
+"""A shorter wait is not reported to the node: the request is new, and joins the end of the lock's queue."""
 GIVE_BACK_S = 2.0
 """For what a lost try may have been granted; else its lease frees it, only later."""
 LEFT_S_MIN = 0.005
@@ -127,8 +131,12 @@ class Request:
     idempotency_key: str | None = None
     is_key_optional: bool = False
     """The key is random, and nobody asked for it."""
-    give_back: Callable[[str, float], Awaitable[None]] | None = None
-    """Of who asks for a lock: releases, within so many seconds, the token of a try whose answer was lost."""
+    give_back: Callable[[str, float], Awaitable[bool]] | None = None
+    """Releases the lock token of a try whose response was lost, within the given seconds. Returns whether it did."""
+    lock_tokens: dict[str, NodeAnswer | None] | None = None
+    """If set, each try names a new lock token. Tokens that may hold the lock are left here, with their responses."""
+    waiting_since_s: float | None = None
+    """When the caller began to wait for the lock, by the event loop's clock. It decides the place in the queue."""
 
     @property
     def is_read(self) -> bool:
@@ -163,6 +171,8 @@ class Nodes:
         self._routing = routing and len(self.endpoints) > 1
         self._router: Router | None = None
         self._preferred = 0
+        self.was_reached = False
+        """Whether a node was ever found at these addresses. From then on, a failure means an outage and not a typo."""
         self.stopping: set[str] = set()
         """The endpoints whose last answer said so: their connections may close under a request."""
         self.plain_until_s: dict[tuple[object, ...], float] = {}
@@ -251,6 +261,7 @@ class Nodes:
     def answered(self, answer: NodeAnswer) -> None:
         """Notes what an answer says of its node."""
         self.life.heard(answer.endpoint)
+        self.was_reached = self.was_reached or answer.status != MISDIRECTED
         if self._router is not None:
             self._router.answered(answer.endpoint, answer.headers)
         if answer.status in _ASK_ELSEWHERE_NEXT:
@@ -370,7 +381,8 @@ class _Tries:
         """
         request, began_s = self._request, self._now_s()
         kind = endpoint, request.method, request.query.get("consistency"), request.path in (BATCH, LISTING)
-        token, is_replay = secrets.token_hex(24) if request.give_back else None, False
+        token, is_replay = None if request.lock_tokens is None else secrets.token_hex(24), False
+        tokens = {} if request.lock_tokens is None else request.lock_tokens
         if not self._was_lost:
             is_plain = request.is_key_optional and began_s < self._nodes.plain_until_s.get(kind, 0.0)
             self._key = None if is_plain else request.idempotency_key
@@ -378,6 +390,8 @@ class _Tries:
             answer = await self._exchange(endpoint, token, silence)
             self._nodes.answered(answer)
             if answer.status < 400:
+                if token:
+                    tokens[token] = answer
                 return answer
             if answer.status == MISDIRECTED:
                 raise NoNodeReachable(str(fields_of(answer)["detail"]).removesuffix("."), is_lasting=True)
@@ -397,13 +411,26 @@ class _Tries:
         if self._key and request.is_key_optional and not self._was_lost and refuses_key(error):
             self._nodes.plain_until_s[kind] = self._now_s() + PLAIN_S
             return None
-        self._judge(endpoint, error, is_replay)
         waited_s = self._now_s() - began_s
+        if token:
+            self._note_failed_acquire(token, error, waited_s)
+        self._judge(endpoint, error, is_replay)
         if waited_s > self._timeout_s or (isinstance(error, OutcomeUnknown) and waited_s > IN_LINE_S):
             self._trouble_since_s = self._now_s()  # it waited for a lock until now
-        if request.give_back and token and isinstance(error, OutcomeUnknown):
-            await request.give_back(token, min(GIVE_BACK_S, self._patience_s() / 2))
+        give_back = request.give_back if isinstance(error, OutcomeUnknown) else None
+        if give_back and token and await give_back(token, min(GIVE_BACK_S, self._patience_s() / 2)):
+            tokens.pop(token, None)
         return None
+
+    def _note_failed_acquire(self, token: str, error: KvstoreError, waited_s: float) -> None:
+        """Forget a token that was certainly not granted, and notice a node that died while it held the request."""
+        if isinstance(error, OutcomeUnknown):
+            self._nodes.was_reached |= waited_s > IN_LINE_S
+            return
+        assert self._request.lock_tokens is not None
+        self._request.lock_tokens.pop(token, None)
+        is_down = isinstance(error, NoNodeReachable) and not {"is_there", "is_lasting"} & set(error.fields)
+        self._nodes.was_reached |= is_down and self._was_lost
 
     async def _exchange(
         self, endpoint: str, token: str | None, silence: asyncio.Future[NodeAnswer | None] | None
@@ -437,8 +464,11 @@ class _Tries:
             query["idempotency"] = "auto" if self._key.startswith(RANDOM_KEY) else "required"
             headers = {**headers, "Idempotency-Key": self._key}
             headers |= self._who if self._connections.takes_token(endpoint) else {}
-        if token:
+        if token and request.lock_tokens is not None:
+            request.lock_tokens[token] = None
             headers = {**headers, "KV-New-Token": token}
+        if request.waiting_since_s is not None and (waited_s := self._now_s() - request.waiting_since_s) > WAITED_S_MIN:
+            headers = {**headers, "KV-Waited": duration_text(waited_s)}
         if request.ttl_s is not None:  # in coarse steps: nodes remember the queries that they have parsed
             spent_s = 0 if self._key else int((self._now_s() - self._began_s) * 10) / 10  # a key names one request
             query["ttl"] = duration_text(max(request.ttl_s - spent_s, min(request.ttl_s, TTL_S_MIN)))
@@ -473,7 +503,7 @@ class _Tries:
         if self._error is None or not isinstance(error, NoNodeReachable) or isinstance(self._error, NoNodeReachable):
             self._error = error
         self._failures[endpoint] += 1
-        pause_s = min(FIRST_PAUSE_S * 2.0 ** self._failures[endpoint], LONGEST_PAUSE_S)
+        pause_s = min(FIRST_PAUSE_S * 2.0 ** min(self._failures[endpoint], DOUBLINGS_MAX), LONGEST_PAUSE_S)
         pause_s = max(pause_s * self._nodes.random.uniform(0.5, 1.0), error.fields.get("retry_after", 0.0))
         is_hopeless = not (self._nodes.is_patient or self._is_in_doubt) or "is_lasting" in error.fields
         self._not_before_s[endpoint] = math.inf if is_hopeless else self._now_s() + pause_s

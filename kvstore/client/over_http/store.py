@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import AsyncGenerator, Awaitable, Iterable, Sequence
-from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -22,7 +21,8 @@ from kvstore.client.events import News
 from kvstore.client.over_http import answers, sessions, watching
 from kvstore.client.over_http.answers import Reader, Result, error_of_fields
 from kvstore.client.over_http.connections import NodeAnswer
-from kvstore.client.over_http.nodes import AppliedBefore, Nodes, Request, refuses_key
+from kvstore.client.over_http.locks import HttpLocks
+from kvstore.client.over_http.nodes import Nodes, Request, refuses_key
 from kvstore.client.over_http.requests import (
     JSON,
     keyed,
@@ -32,8 +32,7 @@ from kvstore.client.over_http.requests import (
     transaction_of,
 )
 from kvstore.client.store import CALLER, TIMEOUT_S, Part, Results, Terms
-from kvstore.durations import duration_text
-from kvstore.errors import BadRequest, KvstoreError, LockHeld, LockLost, OutcomeUnknown, ReadFailed, VersionMismatch
+from kvstore.errors import BadRequest, KvstoreError, OutcomeUnknown, ReadFailed, VersionMismatch
 from kvstore.limits import LIST_LIMIT_MAX
 from kvstore.paths import BATCH, COUNT, HELD_LOCKS, LISTING
 
@@ -81,10 +80,14 @@ class HttpStore:
     async def open(self) -> None:
         """Nothing is sent before the first call."""
         self._nodes.open()
+        self._locks = HttpLocks(self._nodes, idempotent=self._idempotent)
 
     async def close(self) -> None:
-        """Closes the connections."""
-        await self._nodes.close()
+        """Close the connections, after the clean-up of cancelled lock requests."""
+        try:
+            await self._locks.close()
+        finally:
+            await self._nodes.close()
 
     # -- keys and values -------------------------------------------------------------------------------------------
 
@@ -178,27 +181,11 @@ class HttpStore:
     async def acquire(
         self, name: str, *, owner: str, ttl_s: float, wait_s: float, permits: int, timeout_s: float | None
     ) -> values.Lease:
-        """Takes the lock. When the call is cancelled its connection closes, and the cluster passes it over.
-
-        A wait that breaks off, as when its node dies, is begun again at the end of the line. If the lock had been
-        granted just then and can't be given back, the second wait lasts until that lease is over, and harms nobody.
-        """
-        asked: dict[str, Any] = {"owner": owner, "ttl": duration_text(ttl_s)}
-        if permits != 1:
-            asked["permits"] = permits
-
-        def body(wait_left_s: float) -> bytes:
-            return orjson.dumps({**asked, "wait": duration_text(wait_left_s)})
-
-        async def give_back(token: str, timeout_s: float) -> None:
-            with suppress(KvstoreError):
-                await self.release(name, token, timeout_s=timeout_s)
-
-        request = Request("POST", _path("locks", name), {}, JSON, body, may_repeat=wait_s > 0, wait_s=wait_s)
-        if self._idempotent:
-            request = replace(request, may_repeat=True, give_back=give_back, unknown_if=None if wait_s else LockHeld)
-        told = {"name": name, "ttl": ttl_s}
-        return await self._answered(request, timeout_s, lambda answer: convert({**answer.json(), **told}, values.Lease))
+        """Acquire the lock. If the call is cancelled or fails, a grant that it may have caused is released."""
+        timeout_s = self.timeout_s if timeout_s is None else timeout_s
+        return await self._locks.acquire(
+            name, owner=owner, ttl_s=ttl_s, wait_s=wait_s, permits=permits, timeout_s=timeout_s
+        )
 
     async def renew(self, name: str, token: str, *, timeout_s: float | None) -> None:
         """Begins the lease anew."""
@@ -207,11 +194,8 @@ class HttpStore:
         await self._answered(request, timeout_s, lambda answer: convert(answer.json()["fence"], int))
 
     async def release(self, name: str, token: str, *, timeout_s: float | None) -> None:
-        """Gives the lock back. Refused as lost once an answer was lost, it was given back by that."""
-        headers = {"KV-Lock-Token": token}
-        request = Request("DELETE", _path("locks", name), {}, headers, may_repeat=True, done_if=LockLost)
-        with suppress(AppliedBefore):
-            await self._answered(request, timeout_s, lambda answer: convert(answer.json()["fence"], int))
+        """Release the lock."""
+        await self._locks.release(name, token, self.timeout_s if timeout_s is None else timeout_s)
 
     async def lock_info(self, name: str, *, timeout_s: float | None) -> values.LockInfo | None:
         """The lock as it stands; None where nobody holds it."""

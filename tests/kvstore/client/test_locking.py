@@ -150,11 +150,24 @@ async def test_who_waited_and_was_passed_over_meanwhile_never_begins(store: Lock
     assert store.times("release") == []
 
 
-async def test_who_waited_and_can_not_renew_gives_it_back(store: LockStore, client: AsyncClient) -> None:
+async def test_a_waiter_confirms_its_grant_after_an_outage_or_releases_it_when_the_wait_ends(
+    store: LockStore, client: AsyncClient
+) -> None:
     store.waits_s, store.on_renew = 60, unreachable
     with pytest.raises(Unavailable):
-        await client.lock("l", ttl=TTL_S).acquire()
-    assert store.times("release") == [60]
+        await client.lock("l", ttl=TTL_S, wait=70).acquire()
+    assert store.times("release") == [pytest.approx(70, abs=0.5)]
+    asyncio.get_running_loop().call_later(100, setattr, store, "on_renew", None)
+    async with client.election("l", ttl=TTL_S) as election:
+        assert election.is_leader
+        assert (len(store.times("acquire")), len(store.times("release"))) == (2, 1)
+
+
+async def test_a_standby_whose_grants_expired_unused_waits_again(store: LockStore, client: AsyncClient) -> None:
+    store.waits_s, store.on_renew = 86_400, refused
+    asyncio.get_running_loop().call_later(99.5 * 86_400, setattr, store, "on_renew", None)
+    async with client.election("e", ttl=TTL_S):
+        assert now() == 100 * 86_400
 
 
 async def test_a_renewal_that_fails_is_tried_again_until_the_lease_is_over(

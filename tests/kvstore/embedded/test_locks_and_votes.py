@@ -262,7 +262,7 @@ async def test_what_no_lock_can_be_is_refused(path: Path) -> None:
         ("l", {"owner": ""}),
         ("l", {"ttl_s": 0.5}),
         ("l", {"ttl_s": 3_601}),
-        ("l", {"wait_s": 601}),
+        ("l", {"wait_s": float("nan")}),
         ("l", {"wait_s": -1}),
         ("l", {"permits": 0}),
         ("l", {"permits": 101}),

@@ -61,7 +61,9 @@ class HonestLocks:
         self.next_outcome: Any = None
         """Answered once, instead of the truth; an exception is raised."""
 
-    async def acquire(self, name: str, wish: Wish, wait_s: float, timeout_s: float, client: Client) -> AcquireOutcome:
+    async def acquire(
+        self, name: str, wish: Wish, wait_s: float, timeout_s: float, client: Client, waited_s: float = 0.0
+    ) -> AcquireOutcome:
         self._saw("acquire", name, wish, wait_s, timeout_s)
         self.clients.append(client)
         if self.next_outcome is not None:
