@@ -23,7 +23,7 @@ from kvstore.client.over_http.nodes import Nodes
 from kvstore.copying.backups import Saved, merge, save
 from kvstore.copying.copier import Copier, check
 from kvstore.copying.follower import Follower
-from kvstore.copying.ledger import Ledger
+from kvstore.copying.ledger import Ledger, UnknownCheckpointVersion
 from kvstore.copying.report import Report
 from kvstore.copying.side import NO_PROBE, Side
 from kvstore.errors import KvstoreError, NotAllowed
@@ -135,6 +135,8 @@ class Job:
     def _ledger(self) -> Ledger:
         try:
             return Ledger(*self.source.names, "to", *self.target.names, self.prefix)
+        except UnknownCheckpointVersion as error:
+            raise CommandFailed(str(error)) from None
         except OSError as error:
             self._report.say(f"{error.filename}: {error.strerror}; a resumed copy will need --delete to end exact")
             return Ledger()

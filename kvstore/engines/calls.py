@@ -13,6 +13,8 @@ from typing import Any, TypeVar
 from kvstore.client.values import Receipt
 from kvstore.cluster.levels import Level
 from kvstore.engines.engine import Cell, Engine, Write
+from kvstore.engines.layout_version import LayoutVersion
+from kvstore.engines.server_clock import wall_ms
 from kvstore.errors import (
     DiskFull,
     KvstoreError,
@@ -49,6 +51,8 @@ class Call:
     is_patient: bool = True
     """Whether it tries on while no member can be reached."""
     is_read: bool = False
+    layout_version: LayoutVersion | None = None
+    """Checked before each request. All calls of a store share it."""
 
     def __post_init__(self) -> None:
         self.is_in_doubt = False
@@ -64,6 +68,15 @@ class Call:
     def left_s(self) -> float:
         """Until its deadline."""
         return self._end_s - time.monotonic()
+
+    @property
+    def clock_offset_ms(self) -> int:
+        """How far the engine's clock is ahead of this machine's, as of the last response."""
+        return getattr(self.engine, "clock_offset_ms", 0)
+
+    def now_ms(self) -> int:
+        """Return the Unix time on the engine's clock, by which values expire."""
+        return wall_ms() + self.clock_offset_ms
 
     async def ask(self, work: Callable[..., Awaitable[T]], *arguments: Any, **named: Any) -> T:
         """What does no harm when it is done twice. Raises NotApplied, ReadTimedOut."""
@@ -101,6 +114,8 @@ class Call:
             if self.left_s < self.timeout_s * LAST_SHARE and not self.is_in_doubt:
                 raise contended()
             await self._pause(contended())
+        elif self.layout_version is not None:
+            await self.layout_version.record(self.engine, min(self._patience_s, self.left_s))
         return revision
 
     @contextmanager
@@ -124,6 +139,8 @@ class Call:
     async def _ready(self) -> None:
         try:
             await self._within(self._patience_s, self.engine.ready())
+            if self.layout_version is not None and self.layout_version.needs_check:
+                await self._within(self._patience_s, self.layout_version.check(self.engine))
         except OutcomeUnknown as error:
             detail = f"No member of {self.name} answers in time; nothing was sent. See whether they run."
             raise NoNodeReachable(detail, is_silent=True) from error

@@ -57,6 +57,12 @@ class Change(NamedTuple):
     """Of a deletion: what it deleted."""
 
 
+class LeasedPut(Change):
+    """A put that binds its key to a lease. An engine whose leases never last longer than granted need not use it."""
+
+    __slots__ = ()
+
+
 class Lease(NamedTuple):
     """A time to live that keys can be bound to."""
 
@@ -71,7 +77,11 @@ class Compacted(Unavailable):
 
 
 class Engine(Protocol):
-    """Made of an Address (address.py) on the event loop that uses it, without any I/O."""
+    """Made of an Address (address.py) on the event loop that uses it, without any I/O.
+
+    An engine may also have an attribute `clock_offset_ms`, which says how far the store's clock is ahead of this
+    machine's. Expiry times then follow the store's clock.
+    """
 
     writes_max: int
     bytes_max: int
@@ -111,6 +121,7 @@ class Engine(Protocol):
         """Every change of first <= key < end behind that revision, in order, for ever. Raises Compacted.
 
         Those of one revision come together. Nobody cancels it for being silent: it must notice a member that hangs.
+        While nothing changes, it should yield an empty list about once a second, so that the watch can check expiries.
         """
         ...
 

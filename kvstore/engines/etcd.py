@@ -1,7 +1,4 @@
-"""etcd 3.4 and later as an Engine, through its JSON gateway. The methods are described in engine.py.
-
-The gateway writes bytes as base64 and numbers as texts, and leaves out whatever is zero or empty.
-"""
+"""etcd 3.4 and later as an Engine, through its JSON gateway. The methods are described in engine.py."""
 
 from __future__ import annotations
 
@@ -9,8 +6,7 @@ import asyncio
 import io
 import math
 import os
-from base64 import b64decode
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Iterator, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
 from typing import Any, TypeVar
 
@@ -21,6 +17,17 @@ from kvstore import addresses, errors
 from kvstore.client.over_http.connections import Connections
 from kvstore.engines.address import Address
 from kvstore.engines.engine import Cell, Change, Compacted, Found, Lease, Write
+from kvstore.engines.etcd_gateway import (
+    LeaseEnded,
+    LoginEnded,
+    MessageTooLarge,
+    WatchDecoder,
+    cell_of,
+    operation_of,
+    result_of,
+    revision_of,
+)
+from kvstore.engines.server_clock import corrected_offset_ms, wall_ms
 
 T = TypeVar("T")
 
@@ -36,37 +43,6 @@ SCANS_MAX = 1_024
 """Whose widths are remembered."""
 
 
-class _LeaseEnded(errors.NotApplied):
-    code = "lease-ended"
-
-
-class _LoginEnded(errors.Unavailable):
-    code = "login-ended"
-
-
-_LOG_IN = "Write etcd://USER:PASSWORD@HOST, or set ETCDCTL_USER to USER:PASSWORD."
-_TOO_LONG = errors.TooLarge, "Send less at once, or raise etcd's --max-request-bytes."
-_REFUSALS: dict[str, tuple[type[errors.NotApplied], str]] = {
-    "no leader": (errors.QuorumUnavailable, "A majority of its members must run, and reach each other."),
-    "too many requests": (errors.Overloaded, "Try again later."),
-    "future revision": (errors.Unavailable, "Try again."),
-    "not supported for learner": (errors.Unavailable, "Name members that vote."),
-    "has been compacted": (Compacted, "Try again."),
-    "lease not found": (_LeaseEnded, "Try again."),
-    "too many operations": (errors.TooLarge, "Name fewer keys, or raise etcd's --max-txn-ops."),
-    "request is too large": _TOO_LONG,
-    "larger than max": _TOO_LONG,
-    "space exceeded": (errors.DiskFull, "It is at its --quota-backend-bytes: compact, defragment, disarm the alarm."),
-    "invalid auth token": (_LoginEnded, "Try again."),
-    "revision of auth store is old": (_LoginEnded, "Try again."),
-    "authentication failed": (errors.NotAllowed, _LOG_IN),
-    "user name is empty": (errors.NotAllowed, _LOG_IN),
-    "authentication is not enabled": (errors.Unsupported, "Leave the user out."),
-    "permission denied": (errors.NotAllowed, "The user needs rights to its keys, and readwrite below __kvstore/."),
-    "CommonName of client": (errors.NotAllowed, "Use a client certificate without a common name."),
-    "Not Found": (errors.Unsupported, "It must be 3.4 or later, and run with --enable-grpc-gateway."),
-}
-"""By etcd's words, all that surely was not applied. Anything else leaves the outcome open."""
 _ADVICE = {
     "write http:// in place of https://": "write etcd+http://",
     "the node with --tls-cert": "etcd with --cert-file",
@@ -86,7 +62,7 @@ class Etcd:
         """The first is asked."""
         self._is_chosen, self._choosing = False, asyncio.Lock()
         self._token: str | None = None
-        self.replicas = self._revision = 0
+        self.replicas = self.clock_offset_ms = self._revision = 0
         self._widths: dict[bytes, tuple[int, int]] = {}
         self._http = Connections(self._members, address.credentials)
         self._http.open()
@@ -99,8 +75,15 @@ class Etcd:
             if self._token is None:
                 self._token = await self._log_in()
             if not self.replicas:
-                listed = await self._call("cluster/member/list", {}, needs_leader=False)
-                self.replicas = sum(not member.get("isLearner") for member in listed["members"])
+                self.replicas = await self._count_voters()
+
+    async def _count_voters(self) -> int:
+        """Only receipts use this number, so the number of members in the address is an acceptable substitute."""
+        try:
+            listed = await self._call("cluster/member/list", {}, needs_leader=False)
+        except errors.NotAllowed:  # etcd 3.4.42, 3.5.28 and 3.6.9 list their members only to root.
+            return len(set(self._members))
+        return sum(not member.get("isLearner") for member in listed["members"])
 
     async def close(self) -> None:
         """Closes the connections."""
@@ -111,15 +94,20 @@ class Etcd:
     async def read(self, keys: Sequence[bytes], *, is_strong: bool = True, at: int = 0) -> Found:
         """In as many transactions as it takes, the later ones at the revision of the first."""
         cells: list[Cell] = []
-        for begin in range(0, len(keys), self.writes_max):
+        begin, step = 0, self.writes_max
+        while some := keys[begin : begin + step]:
             how = {"serializable": not is_strong, "revision": at}
-            ranges = [{"request_range": {"key": key, **how}} for key in keys[begin : begin + self.writes_max]]
+            ranges = [{"request_range": {"key": key, **how}} for key in some]
             try:
                 answer = await self._call("kv/txn", {"success": ranges}, needs_leader=is_strong)
             except errors.DiskFull:  # a full etcd refuses even transactions that only read
                 return await self._read_one_by_one(keys, is_strong, at)
-            cells += [_cell(kv) for one in answer["responses"] for kv in one["response_range"].get("kvs", ())]
-            at = at or _revision(answer)
+            except errors.TooLarge:  # The response is too large for the gateway, or --max-txn-ops is lower than usual.
+                if not (step := len(some) // 2):
+                    raise
+                continue
+            cells += [cell_of(kv) for one in answer["responses"] for kv in one["response_range"].get("kvs", ())]
+            at, begin = at or revision_of(answer), begin + len(some)
         return Found(cells, at)
 
     async def _read_one_by_one(self, keys: Sequence[bytes], is_strong: bool, at: int) -> Found:
@@ -140,9 +128,9 @@ class Etcd:
         depth, stride = self._widths.get(first, (0, 1))  # stays, for a repetition or a listing beside this one
         shared = first[:depth].rstrip(b"\xff")
         stop = min(end, shared[:-1] + bytes([shared[-1] + 1])) if shared else end
-        how = {"limit": limit, "serializable": not is_strong, "revision": at, "keys_only": not with_values}
-        answer = await self._call("kv/range", {"key": first, "range_end": stop, **how}, needs_leader=is_strong)
-        cells, revision = [*map(_cell, answer.get("kvs", ()))], at or _revision(answer)
+        how = {"serializable": not is_strong, "revision": at, "keys_only": not with_values}
+        answer = await self._range({"key": first, "range_end": stop, **how}, limit, is_strong)
+        cells, revision = [*map(cell_of, answer.get("kvs", ()))], at or revision_of(answer)
         if answer.get("more"):
             following, stride = cells[-1].key + b"\0", 1
             if int(answer["count"]) > WALK_KEYS_MAX:
@@ -159,19 +147,29 @@ class Etcd:
             del self._widths[next(iter(self._widths))]
         return Found(cells, revision, following)
 
+    async def _range(self, request: Mapping[str, object], limit: int, is_strong: bool) -> Any:
+        """Send a range request, and lower its limit until the response fits through the gateway."""
+        while True:
+            try:
+                return await self._call("kv/range", {**request, "limit": limit}, needs_leader=is_strong)
+            except MessageTooLarge:
+                if limit == 1:
+                    raise
+                limit = max(1, limit // 4)
+
     async def commit(self, expected: Mapping[bytes, int], writes: Sequence[Write]) -> int | None:
         """One transaction."""
         compare = [{"key": key, "target": "MOD", "mod_revision": revision} for key, revision in expected.items()]
         before = self._revision
         try:
-            answer = await self._call("kv/txn", {"compare": compare, "success": [*map(_operation, writes)]})
-        except _LeaseEnded:
+            answer = await self._call("kv/txn", {"compare": compare, "success": [*map(operation_of, writes)]})
+        except LeaseEnded:
             return None
         except errors.DiskFull as full:  # etcd says so of the write that has just filled it, too
             if await self._is_unchanged(writes[-1].key, before):
                 raise
             raise errors.OutcomeUnknown("it is full") from full
-        return _revision(answer) if answer.get("succeeded") else None
+        return revision_of(answer) if answer.get("succeeded") else None
 
     async def _is_unchanged(self, key: bytes, since: int) -> bool:
         with suppress(errors.KvstoreError):
@@ -180,18 +178,37 @@ class Etcd:
 
     async def changes(self, first: bytes, end: bytes, after: int) -> AsyncGenerator[list[Change]]:
         """Begins a revision early: a watch from the very revision of a compaction misses its deletions unnoticed."""
-        request = {"create_request": {"key": first, "range_end": end, "start_revision": after, "prev_kv": True}}
-        member, unread = self._members[0], bytearray()
-        async with self._asking(member), AsyncExitStack() as stack:
-            answer = await self._alive(member, stack.enter_async_context(self._post(member, "watch", request)))
-            while chunk := await self._alive(member, answer.content.readany()):
-                unread += chunk
-                if b"\n" in chunk:
-                    *lines, unread = unread.split(b"\n")
-                    changes = [change for line in lines for change in _changes(_result(line))]
-                    yield [change for change in changes if change.revision > after]
-            _result(unread)
-            raise errors.OutcomeUnknown("the watch was ended")
+        span, member, token = {"key": first, "range_end": end}, self._members[0], self._token
+        request = {"create_request": {**span, "start_revision": after, "prev_kv": True, "fragment": True}}
+        try:
+            async with self._asking(member), AsyncExitStack() as stack:
+                answer = await self._alive(member, stack.enter_async_context(self._post(member, "watch", request)))
+                decoder = WatchDecoder()
+                while (chunk := await self._next_chunk(member, answer)) != b"":
+                    changes = decoder.feed(chunk) if chunk else []
+                    if changes or chunk is None or decoder.is_idle:
+                        yield [change for change in changes if change.revision > after]
+                decoder.finish()
+        except MessageTooLarge as error:  # The watch can only continue by listing its keys again.
+            raise Compacted(error.detail) from error
+        except errors.NotAllowed as refusal:
+            # Up to 3.4.21 and 3.5.5, etcd also says "permission denied" to a watch whose login has expired.
+            # A range request after a new login needs the same permission, so it fails only if that is really missing.
+            self._token = None if self._token == token else self._token
+            try:
+                await self._alive(member, self.ready())
+                await self._alive(member, self._range({**span, "keys_only": True}, 1, is_strong=True))
+            except TimeoutError:
+                self._turn_from(member)
+            raise LoginEnded(refusal.detail) from None
+
+    async def _next_chunk(self, member: str, answer: aiohttp.ClientResponse) -> bytes | None:
+        """Return the next bytes of a stream, b"" at its end, or None if the member is alive but has sent nothing."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(QUIET_S):
+                return await answer.content.readany()
+        await self._require_alive(member)
+        return None
 
     # -- leases ----------------------------------------------------------------------------------------------------
 
@@ -206,7 +223,7 @@ class Etcd:
 
     async def revoke(self, lease: int) -> None:
         """Deletes its keys."""
-        with suppress(_LeaseEnded):
+        with suppress(LeaseEnded):
             await self._call("lease/revoke", {"ID": str(lease)})
 
     async def left_s(self, lease: int) -> float:
@@ -217,14 +234,16 @@ class Etcd:
     # -- members ---------------------------------------------------------------------------------------------------
 
     async def _call(self, path: str, request: object, *, needs_leader: bool = True) -> Any:
-        member = self._members[0]
+        member, sent_ms = self._members[0], wall_ms()
         try:
             async with self._asking(member), self._post(member, path, request, needs_leader) as answer:
-                result = _result(await answer.read())
+                date = answer.headers.get("Date", "")
+                self.clock_offset_ms = corrected_offset_ms(self.clock_offset_ms, date, sent_ms)
+                result = result_of(await answer.read())
         except asyncio.CancelledError:
             self._turn_from(member)
             raise
-        self._revision = max(self._revision, _revision(result))
+        self._revision = max(self._revision, revision_of(result))
         return result
 
     def _post(
@@ -244,14 +263,14 @@ class Etcd:
         token = self._token
         try:
             yield
-        except _LoginEnded:
+        except LoginEnded:
             self._token = None if self._token == token else self._token
             raise
         except errors.NotAllowed as refusal:
             if token or not self._login()[0] or "user name is empty" not in refusal.detail:
                 raise
             self._token = self._token or None  # it was sent between two logins, or before etcd asked for any
-            raise _LoginEnded(refusal.detail) from None
+            raise LoginEnded(refusal.detail) from None
         except (errors.Unavailable, errors.OutcomeUnknown):
             self._turn_from(member)
             raise
@@ -297,13 +316,16 @@ class Etcd:
         task = asyncio.ensure_future(work)
         try:
             while not (await asyncio.wait([task], timeout=QUIET_S))[0]:
-                async with asyncio.timeout(QUIET_S):
-                    if await self._fault_of(member):
-                        raise TimeoutError
+                await self._require_alive(member)
             return task.result()
         finally:
             if not task.cancel() and not task.cancelled():
                 task.exception()  # it is heard of, also where the member was given up first
+
+    async def _require_alive(self, member: str) -> None:
+        async with asyncio.timeout(QUIET_S):
+            if await self._fault_of(member):
+                raise TimeoutError
 
     def _login(self) -> tuple[str, str]:
         user, _, password = os.environ.get("ETCDCTL_USER", "").partition(":")
@@ -320,25 +342,6 @@ class Etcd:
         return ""
 
 
-def _result(body: bytes | bytearray) -> Any:
-    """Of an answer, or of a line of a stream. Raises KvstoreError."""
-    with suppress(msgspec.DecodeError):
-        match msgspec.json.decode(body):
-            case {"result": result} | ({"header": _} as result):
-                return result
-            case {"message": str(words)} | {"error": {"message": str(words)}}:
-                raise _error(words)
-    raise _error(body[:200].decode(errors="replace").strip())
-
-
-def _error(words: str) -> errors.KvstoreError:
-    for sign, (kind, advice) in _REFUSALS.items():
-        if sign in words:
-            detail = f'etcd says "{words.rpartition("etcdserver: ")[2]}"; nothing was changed. {advice}'
-            return kind(detail, code="unauthenticated" if advice == _LOG_IN else None)
-    return errors.OutcomeUnknown(words)
-
-
 def _unreachable(faults: Mapping[str, errors.KvstoreError]) -> errors.NoNodeReachable:
     why = "; ".join(f"{member}: {fault}" for member, fault in faults.items())
     for of_nodes, of_etcd in _ADVICE.items():
@@ -347,28 +350,3 @@ def _unreachable(faults: Mapping[str, errors.KvstoreError]) -> errors.NoNodeReac
         f"No member of etcd could be asked, and nothing was sent ({why}). See whether they run, and whether with TLS.",
         is_lasting=all(fault.fields.get("is_lasting") for fault in faults.values()),
     )
-
-
-def _revision(answer: Any) -> int:
-    return int(answer["header"].get("revision", 0))
-
-
-def _cell(kv: Any) -> Cell:
-    return Cell(b64decode(kv["key"]), b64decode(kv.get("value", "")), int(kv["mod_revision"]), int(kv.get("lease", 0)))
-
-
-def _operation(write: Write) -> object:
-    if write.value is None:
-        return {"request_delete_range": {"key": write.key}}
-    return {"request_put": {"key": write.key, "value": write.value, "lease": str(write.lease)}}
-
-
-def _changes(result: Any) -> Iterator[Change]:
-    if result.get("canceled"):
-        raise _error("it has been compacted" if "compact_revision" in result else result.get("cancel_reason", ""))
-    for event in result.get("events", ()):
-        key, value, revision, _ = _cell(event["kv"])
-        if event.get("type") == "DELETE":
-            yield Change(key, None, revision, _cell(event["prev_kv"]) if "prev_kv" in event else None)
-        else:
-            yield Change(key, value, revision)

@@ -1,6 +1,7 @@
 """What stands where in an engine. Keys and values stand as they are; all else is JSON below one prefix.
 
 A note counts only while it has the revision of its key, so whoever writes the key without it has made it void.
+A change to this layout that older clients would misread needs a new version in layout_version.py.
 """
 
 from __future__ import annotations
@@ -24,6 +25,10 @@ RESERVED = b"__kvstore/"
 NOTE, FENCES, LOCK, VOTE, ONCE = (RESERVED + part for part in (b"note/", b"fences/", b"lock/", b"vote/", b"once/"))
 DELETED = RESERVED + b"deleted"
 """Written with each deletion of ours, which tells it from an expiry."""
+EXPIRED = b'"expired"'
+"""The value of DELETED when a client deletes values because they have expired. Otherwise the value is empty."""
+FORMAT = RESERVED + b"format"
+"""Holds the version of this layout."""
 
 
 class Note(msgspec.Struct, frozen=True, omit_defaults=True):

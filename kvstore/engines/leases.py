@@ -10,7 +10,7 @@ from functools import partial
 
 from kvstore.cluster.protocol.intents import VERDICT_KEPT_MS
 from kvstore.engines.calls import Call, each
-from kvstore.engines.reading import wall_ms
+from kvstore.engines.server_clock import wall_ms
 from kvstore.errors import Unsupported
 from kvstore.limits import TTL_S_MIN
 
@@ -18,8 +18,11 @@ SHARED_S = 10.0
 """So long the marks of writes are bound to the same lease. Longer, and the engine would delete too many in one step."""
 POOL_S = 60
 """So long a pool is used, and only for values that live as long: to them a second more means little."""
-POOLED_KEYS_MAX = 1_000
-"""Of one lease, which the engine deletes in one step."""
+LEASE_KEYS_MAX = 128
+"""A lease is shared by about this many marks or values.
+
+Since 3.4.44, 3.5.30 and 3.6.11, etcd checks a user's permission for every key of a lease at each put with that lease.
+"""
 
 
 class Leases:
@@ -28,6 +31,7 @@ class Leases:
     def __init__(self) -> None:
         self._shortest_s = 0.0
         self._shared, self._shared_until_s = 0, 0.0
+        self._shared_uses = 0
         self._pool = _Pool()
 
     async def check(self, call: Call, ttl_ms: int) -> None:
@@ -52,7 +56,9 @@ class Leases:
 
     async def for_marks(self, call: Call) -> int:
         """One that lasts as long as an idempotency key is to be remembered."""
-        if (now_s := time.monotonic()) >= self._shared_until_s:
+        self._shared_uses += 1
+        if (now_s := time.monotonic()) >= self._shared_until_s or self._shared_uses > LEASE_KEYS_MAX:
+            self._shared_uses = 1  # Concurrent writes keep using a full lease until the new one is granted.
             lease = await call.ask(call.engine.lease, VERDICT_KEPT_MS / 1000 + SHARED_S)
             self._shared, self._shared_until_s = lease.id, now_s + SHARED_S
         return self._shared
@@ -91,4 +97,4 @@ class _Pool:
     def _slot(self, end_s: int) -> tuple[int, int]:
         """For one more key: that second, and which of its leases."""
         self._keys[end_s] += 1
-        return end_s, self._keys[end_s] // POOLED_KEYS_MAX
+        return end_s, self._keys[end_s] // LEASE_KEYS_MAX

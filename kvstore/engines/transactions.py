@@ -18,18 +18,20 @@ from kvstore.cluster.levels import Level
 from kvstore.cluster.locks.lock_state import LockState
 from kvstore.cluster.protocol.edits import Edit, Set
 from kvstore.cluster.requests import ALWAYS, ConditionKind
-from kvstore.engines import layout
+from kvstore.engines import expiry, layout
 from kvstore.engines.calls import Call
 from kvstore.engines.engine import Cell, Write
 from kvstore.engines.layout import DELETED, FENCES, NO_NOTE, NOTE, Note
 from kvstore.engines.leases import Leases
 from kvstore.engines.marks import Mark
-from kvstore.engines.reading import records_of, wall_ms
+from kvstore.engines.reading import records_of
 from kvstore.storage.ballot import BALLOT_MAX, NONE, version_text
 from kvstore.storage.record import Record
 
 PENDING = BALLOT_MAX
 """Stands for the version of what is written until the commit has told it."""
+CLOCK_STEP_MS = 2_000
+"""If the response to a lease request shows that a clock has jumped by more, the expiry times are computed again."""
 _PENDING_TEXT = version_text(PENDING)
 _NOTHING = Record(NONE, NONE, False, None)
 
@@ -84,7 +86,10 @@ class Transaction:
             must_look = self._must_mark or (self._keys and not self._only_creates)
             await (self._look() if must_look else call.ask(call.engine.ready))
             while mark is None or mark.key not in self._cells:
+                offset_ms = call.clock_offset_ms
                 results, writes = await self._worked_out()
+                if abs(call.clock_offset_ms - offset_ms) > CLOCK_STEP_MS:
+                    continue
                 if not writes and not self._must_mark:
                     return results
                 if mark is not None:
@@ -106,9 +111,17 @@ class Transaction:
         wanted = [*self._guarded, *(NOTE + key for key in self._keys), *map(layout.lock_key, self._locks)]
         if not wanted:
             return
-        found = await self._call.ask(self._call.engine.read, wanted, is_strong=self._level is Level.STRONG)
-        cells = self._cells = {cell.key: cell for cell in found.cells}
-        self._records = await records_of(self._call, [cells[key] for key in self._keys & cells.keys()], cells)
+        call, is_strong = self._call, self._level is Level.STRONG
+        while True:
+            found = await call.ask(call.engine.read, wanted, is_strong=is_strong)
+            cells = self._cells = {cell.key: cell for cell in found.cells}
+            stored, now_ms = self._keys & cells.keys(), call.now_ms()
+            expired = {key: cells[key] for key in stored if expiry.is_expired(cells[key], cells, now_ms)}
+            # A strong request deletes an expired value before it reports it as absent. Otherwise a touch that is
+            # still in flight, or a client with a slightly different clock, could bring the value back.
+            if not (expired and is_strong and await expiry.delete_expired(call, [*expired.values()])):
+                break
+        self._records = await records_of(call, [cells[key] for key in stored - expired.keys()], cells)
         for key in self._fenced:
             if fences := cells.get(FENCES + key):
                 self._records[key] = self._record(key).bearing(layout.decoded(fences, dict[str, int]))
@@ -124,7 +137,7 @@ class Transaction:
         return layout.decoded(cell, LockState) if cell else LockState()
 
     async def _worked_out(self) -> tuple[list[Any], list[Write]]:
-        call, now_ms = self._call, wall_ms()
+        call, now_ms = self._call, self._call.now_ms()
         moment = plans.Moment(self._record, self._lock, PENDING, now_ms, call.receipt(self._level))
         ran = [plans.run(group, moment) for group in self._groups]
         changed = {key: record for _, records in ran for key, record in records.items()}
