@@ -109,9 +109,12 @@ def _unavailable(name: str) -> click.Command:
 def kvstore(context: click.Context, endpoints: str, output: str | None) -> None:
     """A replicated key-value store: strong, weak or eventual, per request.
 
-    Every option may also be given as KVSTORE_<NAME>. Exit codes: 0 done, 1 unexpected, 2 usage, 3 not found,
-    4 condition failed, 5 not applied for lack of replicas, 6 outcome unknown, 7 not allowed, 8 no node
-    reachable, 9 a check found a violation.
+    Options can also be set as environment variables, named KVSTORE_<NAME>. However, `put`, `get`, `list` and
+    `delete KEY` ignore KVSTORE_FILE and send their requests to the nodes. To use a file with all data commands, set
+    KVSTORE_ENDPOINTS=file:PATH instead.
+
+    Exit codes: 0 done, 1 unexpected, 2 usage, 3 not found, 4 condition failed, 5 not applied for lack of replicas,
+    6 outcome unknown, 7 not allowed, 8 no node reachable, 9 a check found a violation.
     """
     choices = context.ensure_object(Choices)
     if choices.file is not None and not COMMANDS[str(context.invoked_subcommand)].startswith(ON_A_FILE_TOO):

@@ -95,7 +95,10 @@ def heed_only_the_flag(choices: Choices) -> None:
     if choices.file_from is not ParameterSource.COMMANDLINE:
         choices.file = None
         if os.environ.get("KVSTORE_FILE") and choices.endpoints_from is ParameterSource.DEFAULT:
-            note('kvstore: this command asks nodes; for the file, write: kvstore --file "$KVSTORE_FILE" ...')
+            note(
+                "kvstore: this command ignores KVSTORE_FILE and asks nodes; to use the file, set "
+                'KVSTORE_ENDPOINTS=file:PATH instead, or write: kvstore --file "$KVSTORE_FILE" ...'
+            )
 
 
 def ask(choices: Choices, work: Callable[[Store, Terms], Awaitable[Result]], changes: str = "") -> Result:

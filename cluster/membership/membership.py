@@ -4,9 +4,9 @@ A folder that knows its topology goes by that. A new one forms epoch 1 from the 
 same on every node. Zones are part of it, for placement depends on them, but each node may be told only its own: then
 the first topology is complete once every member has said its zone in a handshake, and until then nobody votes.
 
-A copy of a folder holds all that its node knew, the cluster's identity and its members' addresses too. So a folder goes
-with the addresses that it knows, and with no others: started with others it is a copy, or it has moved, and nobody can
-tell which. To say so is left to people: by a change of its address (epochs.py), or by making it one of another cluster,
+A copy of a folder holds all that its node knew, the cluster's identity and its members' addresses too. A node therefore
+always uses the addresses that it has stored, whatever its settings say. Only an operator can tell a copy from a node
+that has moved, and says so by changing the node's address (epochs.py), or by making the copy part of another cluster,
 which can't reach the first one.
 """
 

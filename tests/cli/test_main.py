@@ -212,3 +212,10 @@ def test_a_variable_that_is_no_setting_is_named_by_the_node() -> None:
     assert refused.code == ExitCode.USAGE
     assert "in the environment, but no settings of a node: KVSTORE_DATA_DIR\n" in refused.err
     assert "--data is missing" in refused.err
+
+
+def test_the_variable_that_help_recommends_sends_every_key_command_to_the_file(tmp_path: Path) -> None:
+    cli = Cli([], {"KVSTORE_ENDPOINTS": f"file:{tmp_path}/app.db"})
+    assert b"KVSTORE_ENDPOINTS=file:PATH" in cli("--help").out
+    assert [cli(*words.split()).code for words in ("put k v", "get k", "exists k", "list")] == [0] * 4
+    assert [cli(command, "k").code for command in ("delete", "get")] == [0, 3]
