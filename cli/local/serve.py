@@ -11,6 +11,7 @@ from kvstore.cli.errors import CommandFailed, ExitCode
 from kvstore.cli.options import option
 from kvstore.cli.output import note
 from kvstore.settings import SETTINGS, Setting
+from kvstore.settings.values import suspicious_sign
 
 
 def _option_of(setting: Setting) -> click.Option:
@@ -37,6 +38,9 @@ def serve_command(config: Path | None, **flags: str | None) -> int:
         node_config = load_config(flags, os.environ, config)
     except ConfigError as error:
         raise CommandFailed(f"the node can't start like this; nothing was touched:\n{error}", ExitCode.USAGE) from error
+
+    if (sign := suspicious_sign(str(node_config.data))) is not None:
+        note(f"kvstore: creating the data directory {str(node_config.data)!r}; check that its {sign!r} is intended")
 
     from kvstore.node.node import run  # noqa: PLC0415 - a wrong option is told before the node's imports are paid for
 

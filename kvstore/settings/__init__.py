@@ -20,7 +20,7 @@ from typing import Any
 from kvstore.addresses import Address, MemberAddress, parse_address, parse_host, parse_members, parse_name
 from kvstore.cluster.levels import Level
 from kvstore.settings.files import read_token
-from kvstore.settings.values import bare, one_of, parts, path, seconds, secret, size, switch, whole_number
+from kvstore.settings.values import any_path, bare, one_of, parts, path, seconds, secret, size, switch, whole_number
 
 VALUE_BYTES_MAX_MAX = 16 << 20
 """A value travels whole, in one frame to each replica: beyond this one request would hold up all others."""
@@ -109,7 +109,7 @@ class NodeConfig:
 
     # fmt: off
     name: str = _setting("NAME", None, "this node's name: one of --members, or a new one with --join", parse_name)
-    data: Path = _setting("DIR", None, "folder for this node's data; made when it is not there", path)
+    data: Path = _setting("DIR", None, "folder for this node's data; made when it is not there", any_path)
     http: Address = _setting("HOST:PORT", None, "where applications reach this node; port 0 takes a free one",
                              lambda text: parse_address(text, port_min=0))
     peer: Address = _setting("HOST:PORT", None, "where the other nodes reach this node", parse_address)

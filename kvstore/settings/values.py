@@ -64,7 +64,7 @@ def size(lowest: int, highest: int) -> Callable[[str], int]:
 
     def parse(text: str) -> int:
         found = re.fullmatch(r"(\d+(?:_\d+)*(?:\.\d+)?)\s*([a-z]*)", text.lower(), re.ASCII)
-        if found and found[2] in _BYTES and len(text) <= 30:
+        if found and found[2] in _BYTES and len(found[1]) <= 30:
             count = Decimal(found[1]) * _BYTES[found[2]]
             if count == int(count) and lowest <= count <= highest:
                 return int(count)
@@ -111,19 +111,31 @@ def switch(text: str) -> bool:
     raise ValueError("true or false")
 
 
-def path(text: str) -> Path:
-    """The file or folder that is meant; `~` is the home folder.
+def any_path(text: str) -> Path:
+    """Return the path that is meant, which may contain any character but NUL. `~` is the home directory.
 
     What is there under just this name, quotes and all, is taken: an earlier start may have made it.
     """
     if text and os.path.exists(text):
         return Path(text)
     meant = os.path.expanduser(bare(text))
-    if not meant:
+    if not meant or "\0" in meant:
         raise ValueError("the path of a file or folder")
-    if strange := _NO_PATH.search(meant):
-        raise ValueError(f"a path without {strange[0].strip()!r}, or one that is there")
     return Path(meant)
+
+
+def path(text: str) -> Path:
+    """Like any_path, but refuse a new path that looks like a mistake in a settings file."""
+    meant = any_path(text)
+    if (sign := suspicious_sign(text)) is not None:
+        raise ValueError(f"a path without {sign!r}, or one that is there")
+    return meant
+
+
+def suspicious_sign(text: str) -> str | None:
+    """Return what makes a path that does not exist look like a mistake, such as the `$` of an unexpanded variable."""
+    found = None if os.path.exists(text) else _NO_PATH.search(os.path.expanduser(bare(text)))
+    return None if found is None else found[0].strip()
 
 
 def secret(text: str) -> bytes:

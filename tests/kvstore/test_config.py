@@ -105,6 +105,11 @@ def test_a_folder_that_an_earlier_start_made_is_found_again(tmp_path: Path) -> N
     assert load_config(GOOD | {"data": f"{tmp_path}/data "}, {}).data == tmp_path / "data "
 
 
+@pytest.mark.parametrize("name", ["a$b", "a{1}", "node #1", "a\\b", "a,", "~nobody-of-that-name", "'s-Hertogenbosch"])
+def test_a_new_data_directory_may_have_any_name(name: str) -> None:
+    assert load_config(GOOD | {"data": name}, {}).data == Path(name)
+
+
 def test_an_empty_variable_is_not_set(tmp_path: Path) -> None:
     toml = tmp_path / "node.toml"
     toml.write_text('replicas = 1\nzone = "a"\n')
@@ -204,10 +209,10 @@ def test_variables_of_others_stop_no_node() -> None:
         ({"consistency": "linearizable"}, "one of strong, weak, eventual"),
         ({"cluster_secret_file": "/nowhere/secret"}, "can be read (No such file or directory)"),
         ({"data": ""}, "path"),
-        ({"data": '"./data'}, "a path without '\"', or one"),
-        ({"data": "$HOME/kv"}, "a path without '$'"),
-        ({"data": "./data  # on the big disk"}, "a path without '#'"),
-        ({"data": "~nobody-of-that-name/kv"}, "a path without '~'"),
+        ({"audit_log": '"./data'}, "a path without '\"', or one"),
+        ({"audit_log": "$HOME/kv"}, "a path without '$'"),
+        ({"audit_log": "./data  # on the big disk"}, "a path without '#'"),
+        ({"audit_log": "~nobody-of-that-name/kv"}, "a path without '~'"),
         ({"allowed_hosts": "a,,b"}, "host name"),
     ],
 )
