@@ -107,6 +107,35 @@ def test_a_resumed_copy_deletes_what_it_brought_and_nothing_else(cli: Cli, files
     assert held(new) == held(old)
 
 
+@pytest.fixture
+def checkpoint(cli: Cli, files: tuple[str, str], tmp_path: Path) -> Path:
+    """The checkpoint file of a killed copy of the key `gone`, which the source has deleted since."""
+    write(files[0], Put("gone", "1"))
+    with following(cli, *files) as copy:
+        copy.kill()
+    write(files[0], Delete("gone"), Put("later", "1"))
+    (path,) = (tmp_path / "state/kvstore/copies").iterdir()
+    return path
+
+
+@pytest.mark.parametrize("header", [b"", b"KVCOPYCP0000001\n"], ids=["unnumbered", "version 1"])
+def test_a_copy_resumes_from_the_checkpoint_of_an_earlier_release(
+    cli: Cli, files: tuple[str, str], checkpoint: Path, header: bytes
+) -> None:
+    gone = bytes.fromhex("c9ac6f6c027f6833")
+    assert checkpoint.read_bytes().startswith(b"KVCOPYCP0000001\n" + gone)
+    checkpoint.write_bytes(header + gone + b"cut")
+    assert cli("copy", *files).code == 0
+    assert held(files[1]).keys() == {"later"}
+
+
+def test_a_newer_checkpoint_is_refused_and_left_alone(cli: Cli, files: tuple[str, str], checkpoint: Path) -> None:
+    checkpoint.write_bytes(newer := b"KVCOPYCP0000002\nodd")
+    ended = cli("copy", *files)
+    assert (ended.code, f"{checkpoint} has format version 2" in ended.err) == (1, True), ended.err
+    assert (checkpoint.read_bytes(), held(files[1]).keys()) == (newer, {"gone"})
+
+
 def test_a_check_names_each_kind_of_difference(cli: Cli, files: tuple[str, str]) -> None:
     old, new = files
     write(old, *(Put(key, b"1") for key in "abcde"))
