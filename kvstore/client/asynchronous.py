@@ -179,14 +179,24 @@ class AsyncClient(AsyncKeys):
         return await prefixes.delete(await self._opened(), prefix, terms, progress)
 
     def watch(
-        self, prefix: str = "", *, values: bool = False, initial: bool = False, after: str | None = None
+        self,
+        prefix: str = "",
+        *,
+        values: bool = False,
+        initial: bool = False,
+        after: str | None = None,
+        max_outage: float | None = None,
     ) -> AsyncWatch:
         """The changes of the keys with this prefix: each key's last state arrives, and never an older one behind it.
 
         initial: first a put for each key that is there. after: the id of an event, behind which it goes on.
+        max_outage: the seconds that the watch may be disconnected before it raises Unavailable; None means no limit.
         """
         prefix, after = text_of("prefix", prefix), maybe(text_of, "after", after)
-        watch = AsyncWatch(self._opened, prefix, values=bool(values), initial=initial, after=after)
+        if (limit_s := maybe(seconds_of, "max_outage", max_outage)) is not None and limit_s <= 0:
+            detail = "max_outage: it must be above 0 seconds, or None for no limit."
+            raise BadRequest(detail, code="bad-parameter", parameter="max_outage")
+        watch = AsyncWatch(self._opened, prefix, values=bool(values), initial=initial, after=after, max_outage=limit_s)
         self._watches.add(watch)
         return watch
 

@@ -7,6 +7,8 @@ from typing import Literal
 
 import msgspec
 
+from kvstore.errors import KvstoreError
+
 
 class Event(msgspec.Struct, frozen=True):
     """A key has changed."""
@@ -36,3 +38,7 @@ class News(msgspec.Struct, frozen=True):
     """What `after` takes to go on from here. A store whose events come in the order of all its writes may give none."""
     is_current: bool = False
     """Where there are ids: with these, all is told that was acknowledged before the store was asked for changes."""
+    reuses_versions: bool = False
+    """Set with a reset when the store went back in time and may have given a known version to another value."""
+    error: KvstoreError | None = None
+    """Why the store can't be reached. It keeps retrying, and the next news without an error ends the outage."""

@@ -302,10 +302,17 @@ class Client(Keys):
     list = _one_by_one(AsyncClient.pages)
 
     def watch(
-        self, prefix: str = "", *, values: bool = False, initial: bool = False, after: str | None = None
+        self,
+        prefix: str = "",
+        *,
+        values: bool = False,
+        initial: bool = False,
+        after: str | None = None,
+        max_outage: float | None = None,
     ) -> Watch:
         """See AsyncClient. All that is written once this has returned is seen."""
-        return Watch(self._run, self._async.watch(prefix, values=values, initial=initial, after=after))
+        watch = self._async.watch(prefix, values=values, initial=initial, after=after, max_outage=max_outage)
+        return Watch(self._run, watch)
 
     # -- locks, votes, elections -----------------------------------------------------------------------------------
 

@@ -110,7 +110,8 @@ class Store(Protocol):
     def changes(self, prefix: str, after: str | None, *, with_values: bool) -> AsyncGenerator[News]:
         """What happens to the keys with this prefix behind that id, or from the first news on, which comes at once.
 
-        It has no end. An event may come again, or be older than what was read meanwhile.
+        It has no end. An event may come again, or be older than what was read meanwhile. During an outage, the store
+        keeps retrying and yields news with an `error` after each failed attempt.
         """
         ...
 

@@ -6,14 +6,17 @@ For that a watch remembers the version of each key below its prefix.
 from __future__ import annotations
 
 import asyncio
+import logging
+import os
 from collections import OrderedDict, deque
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, Generator, Iterable
 from contextlib import aclosing, suppress
 from typing import Any, Self
 
 from kvstore.client.events import Event, News
+from kvstore.client.outage import Outage
 from kvstore.client.store import Opened, Store, Terms
-from kvstore.client.values import Entry
+from kvstore.client.values import Entry, Page
 from kvstore.errors import NoNodeReachable, OutcomeUnknown, ReadFailed, Unavailable
 from kvstore.limits import LIST_LIMIT_MAX
 
@@ -22,83 +25,158 @@ GONE_MAX = 100_000
 NO_ID = "0"
 """Of what a listing has found: who goes on from there is told to read anew."""
 RETRY_S = 0.2
+log = logging.getLogger("kvstore.client")
 
 
 class _View:
     """What is known of a prefix, and how more is learned."""
 
-    def __init__(self, opened: Opened, prefix: str, values: bool) -> None:
-        self._opened, self._prefix, self._values = opened, prefix, values
+    def __init__(self, opened: Opened, prefix: str, values: bool, outage: Outage) -> None:
+        self._opened, self._prefix, self._values, self._outage = opened, prefix, values, outage
         self._there: dict[str, str] = {}
         self._gone: OrderedDict[str, str] = OrderedDict()
         self._untold: dict[str, str] = {}
         """Versions, by key. Untold: there when it resumed, and maybe news to who watches."""
+        self._was_reset = False
 
     async def news(self, after: str | None, initial: bool) -> AsyncGenerator[News]:
-        """The first says that it has begun."""
+        """Yield empty news once the watch has begun. All later news has events or is a reset."""
         store = await self._opened()
-        async with aclosing(store.changes(self._prefix, after, with_values=self._values)) as changes:
-            told = await anext(changes)
-            if not initial:
-                async for entries in self._pages(store, with_values=False, is_patient=False):
-                    (self._untold if after else self._there).update((one.key, one.version) for one in entries)
-            yield News(())
-            while True:
-                yield News(() if initial else self._new(told.events), told.is_reset)
-                if initial or told.is_reset:
-                    async for events in self._read_anew(store):
-                        yield News(self._new(events))
-                told, initial = await anext(changes), False
+        try:
+            async with aclosing(store.changes(self._prefix, after, with_values=self._values)) as changes:
+                told = await anext(changes)
+                if not initial:
+                    async for entries in self._pages(store, with_values=False, is_patient=False):
+                        (self._untold if after else self._there).update((one.key, one.version) for one in entries)
+                yield News(())
+                while True:
+                    events = [] if initial else await self._new(store, told.events)
+                    if told.is_reset:
+                        self._was_reset = True
+                        log.warning("the watch of %r may have missed changes, and reads the prefix again", self._prefix)
+                    if events or told.is_reset:
+                        yield News(events, told.is_reset)
+                    if initial or told.is_reset:
+                        async for events in self._read_anew(store, reports_all=told.reuses_versions):
+                            if events:
+                                yield News(events)
+                    told, initial = await self._next(changes), False
+        finally:
+            self._outage.cancel_warning()
 
-    def _new(self, events: Iterable[Event]) -> list[Event]:
+    async def _next(self, changes: AsyncIterator[News]) -> News:
+        """Wait for the store's next news, through any outage that stays within the limit."""
+        while (news := await self._outage.within_limit(anext(changes))).error is not None:
+            self._outage.failed(news.error)
+        self._outage.succeeded()
+        return news
+
+    async def _new(self, store: Store, events: Iterable[Event]) -> list[Event]:
+        """Drop the events that repeat or precede what is known of their key, and remember the others."""
         new = []
         for event in events:
             key, is_gone = event.key, event.kind != "put"
             known = (self._gone[key], True) if key in self._gone else (self._there.get(key, ""), False)
-            if (event.version, is_gone) > known:
-                new.append(event)
-                for versions in (self._there, self._gone, self._untold):
-                    versions.pop(key, None)
-                (self._gone if is_gone else self._there)[key] = event.version
-        while len(self._gone) > GONE_MAX:
-            self._gone.popitem(last=False)
+            # After a reset, the deletion that is remembered may belong to a history that the store has lost.
+            may_be_back = self._was_reset and key in self._gone and not is_gone
+            if (event.version, is_gone) > known or (may_be_back and await self._is_stored(store, event)):
+                new.append(self._remember(event))
         return new
 
-    async def _read_anew(self, store: Store) -> AsyncIterator[list[Event]]:
+    async def _is_stored(self, store: Store, event: Event) -> bool:
+        page = await self._page_with_retries(store, event.key, None, 1, with_values=False)
+        return any((entry.key, entry.version) == (event.key, event.version) for entry in page.entries)
+
+    def _remember(self, event: Event) -> Event:
+        for versions in (self._there, self._gone, self._untold):
+            versions.pop(event.key, None)
+        (self._there if event.kind == "put" else self._gone)[event.key] = event.version
+        if len(self._gone) > GONE_MAX:
+            self._gone.popitem(last=False)
+        return event
+
+    async def _read_anew(self, store: Store, *, reports_all: bool) -> AsyncIterator[list[Event]]:
+        """Yield the differences between a strong listing and what is known.
+
+        The listing also wins where its version is lower. That happens only if the store went back in time.
+        """
         missing = self._untold | self._there
         async for entries in self._pages(store, with_values=self._values, is_patient=True):
             for entry in entries:
                 missing.pop(entry.key, None)
-            yield [Event(entry.key, "put", entry.version, entry.value, NO_ID) for entry in entries]
-        yield [Event(key, "delete", version, None, NO_ID) for key, version in missing.items()]
+            changed = [entry for entry in entries if reports_all or entry.version != self._there.get(entry.key)]
+            yield [self._remember(Event(entry.key, "put", entry.version, entry.value, NO_ID)) for entry in changed]
+        yield [self._remember(Event(key, "delete", version, None, NO_ID)) for key, version in missing.items()]
+        if reports_all:
+            self._gone.clear()
 
     async def _pages(self, store: Store, *, with_values: bool, is_patient: bool) -> AsyncIterator[tuple[Entry, ...]]:
-        after = None
+        after, read = None, self._page_with_retries if is_patient else _page
         while True:
-            try:
-                page = await store.page(self._prefix, after, LIST_LIMIT_MAX, Terms("strong"), with_values=with_values)
-            except (Unavailable, NoNodeReachable, ReadFailed):
-                if not is_patient:
-                    raise
-                await asyncio.sleep(RETRY_S)
-                continue
+            page = await read(store, self._prefix, after, LIST_LIMIT_MAX, with_values=with_values)
             yield page.entries
             if (after := page.next) is None:
                 return
 
+    async def _page_with_retries(
+        self, store: Store, prefix: str, after: str | None, limit: int, *, with_values: bool
+    ) -> Page:
+        async def attempt() -> Page | None:
+            try:
+                return await _page(store, prefix, after, limit, with_values=with_values)
+            except (Unavailable, NoNodeReachable, ReadFailed) as error:
+                self._outage.failed(error)
+                await asyncio.sleep(RETRY_S)
+                return None
+
+        while (page := await self._outage.within_limit(attempt())) is None:
+            pass
+        self._outage.succeeded()
+        return page
+
+
+async def _page(store: Store, prefix: str, after: str | None, limit: int, *, with_values: bool) -> Page:
+    return await store.page(prefix, after, limit, Terms("strong"), with_values=with_values)
+
 
 class AsyncWatch:
-    """Events, for `async for`. It begins when it is awaited, entered or first asked; a wait may be cancelled."""
+    """Events, for `async for`. It begins when it is awaited, entered or first asked; a wait may be cancelled.
 
-    def __init__(self, opened: Opened, prefix: str, *, values: bool, initial: bool, after: str | None) -> None:
-        self._news = _View(opened, prefix, values).news(after, initial)
+    A background task reads one batch of events ahead, so an outage is noticed even while nobody waits for an event.
+    """
+
+    def __init__(
+        self,
+        opened: Opened,
+        prefix: str,
+        *,
+        values: bool,
+        initial: bool,
+        after: str | None,
+        max_outage: float | None = None,
+    ) -> None:
+        self._outage = Outage(prefix, max_outage)
+        self._news = _View(opened, prefix, values, self._outage).news(after, initial)
         self._coming: asyncio.Future[News] | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
+        self._pid = os.getpid()
         self.ready: deque[Event] = deque()
         """Those that have come, and were not taken yet."""
         self.resets = 0
         """How often the prefix was read anew."""
         self._has_begun = self.is_closed = False
+
+    @property
+    def is_connected(self) -> bool:
+        """Whether the watch receives changes now. It is False during an outage, and once the watch has ended."""
+        coming = self._coming
+        has_failed = coming is not None and coming.done() and _has_failed(coming)
+        return self._has_begun and not self.is_closed and not has_failed and self._outage.duration_s is None
+
+    @property
+    def disconnected_for(self) -> float:
+        """The seconds since the current outage was noticed, or 0 if there is none."""
+        return self._outage.duration_s or 0.0
 
     async def begin(self) -> Self:
         """All that is written from now on is seen. Raises KvstoreError."""
@@ -116,15 +194,26 @@ class AsyncWatch:
 
     async def _fetch(self) -> None:
         self._loop = asyncio.get_running_loop()
-        if (coming := self._coming) is None:
-            coming = self._coming = asyncio.ensure_future(anext(self._news))
-            coming.add_done_callback(lambda _: self)  # who drops a watch in mid-wait leaves it for its client to close
-        await asyncio.wait([coming])
+        coming = self._coming or self._read_ahead()
+        if not coming.done():  # a wait would let a timeout of 0 expire, although events are there
+            await asyncio.wait([coming])
         if coming is self._coming and not self.is_closed:
             self._coming, self._has_begun = None, True
-            self.is_closed = coming.cancelled() or coming.exception() is not None
+            self.is_closed = _has_failed(coming)
             self.ready += coming.result().events
             self.resets += coming.result().is_reset
+            self._read_ahead()
+
+    def _read_ahead(self) -> asyncio.Future[News]:
+        self._coming = asyncio.ensure_future(anext(self._news))
+        self._coming.add_done_callback(_has_failed)  # keeps asyncio from logging an error that nobody has asked for
+        return self._coming
+
+    def __del__(self) -> None:
+        """Stop the background task of a watch that was dropped without close()."""
+        if (coming := self._coming) is not None and not coming.done() and self._pid == os.getpid():
+            with suppress(RuntimeError):  # the event loop is closed
+                coming.get_loop().call_soon_threadsafe(coming.cancel)
 
     async def close(self) -> None:
         """Ends it, and the loop of who waits for its events."""
@@ -156,6 +245,10 @@ class AsyncWatch:
         return event
 
 
+def _has_failed(task: asyncio.Future[News]) -> bool:
+    return task.cancelled() or task.exception() is not None
+
+
 class Watch:
     """The same without `await`. It has begun when it is made, and any thread may close it."""
 
@@ -167,6 +260,16 @@ class Watch:
     def resets(self) -> int:
         """How often the prefix was read anew."""
         return self._watch.resets
+
+    @property
+    def is_connected(self) -> bool:
+        """Whether the watch receives changes now. It is False during an outage, and once the watch has ended."""
+        return self._watch.is_connected
+
+    @property
+    def disconnected_for(self) -> float:
+        """The seconds since the current outage was noticed, or 0 if there is none."""
+        return self._watch.disconnected_for
 
     def next(self, timeout: float | None = None) -> Event | None:
         """None where none comes within so many seconds, or it is closed. Raises KvstoreError, which closes it."""

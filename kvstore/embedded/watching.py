@@ -19,10 +19,12 @@ from kvstore.storage.shared_file.errors import EntryDamaged
 from kvstore.storage.shared_file.transaction import Reading, Writing
 
 LOOK_S = 0.025
+LOOK_TIMEOUT_S = 2.0
+"""A watch that can't read the file for this long reports an outage."""
 AT_ONCE = 100
 _ID = re.compile("([0-9a-f]{1,15})-([0-9a-f]{1,8})")
-Settled = Callable[[Callable[[Reading], Any]], Awaitable[Any]]
-"""Carries work out in a transaction: one that may write, if it raises Expired in one that may not."""
+Settled = Callable[..., Awaitable[Any]]
+"""Runs work in a transaction within `timeout_s`. Work that raises Expired runs again in one that may write."""
 
 
 async def changes(
@@ -34,15 +36,21 @@ async def changes(
         parts = _ID.fullmatch(after)
         mark = (int(parts[1], 16), int(parts[2], 16)) if parts else (0, 0)
     yield News((), id=_id_of(mark), is_current=mark == newest)
+    is_blocked = False
     while True:
         before = mark
         try:
-            mark, news = await settled(partial(_look, prefix, with_values, mark, clock.wall_ms()))
-        except ReadTimedOut:  # another process holds the file
+            mark, news = await settled(
+                partial(_look, prefix, with_values, mark, clock.wall_ms()), timeout_s=LOOK_TIMEOUT_S
+            )
+        except ReadTimedOut as error:  # another process holds the file
+            is_blocked = True
+            yield News((), id=_id_of(mark), error=error)
             continue
-        if mark == before:
+        if mark == before and not is_blocked:
             await asyncio.sleep(LOOK_S)
         else:
+            is_blocked = False
             yield News(news.events, news.is_reset, _id_of(mark), is_current=mark[0] >= newest[0])
 
 
@@ -69,6 +77,8 @@ def _expire(file: Reading, now_ms: int, at_once: int) -> None:
 
 
 def _look(prefix: bytes, with_values: bool, mark: Mark, now_ms: int, file: Reading) -> tuple[Mark, News]:
+    if not file.changes.are_noted:  # the file was overwritten with a copy from before its first watch
+        return _begin(now_ms, file), News((), is_reset=True)
     _expire(file, now_ms, AT_ONCE)
     if (found := file.changes.behind(mark, AT_ONCE)) is None:
         return file.changes.last(), News((), is_reset=True)

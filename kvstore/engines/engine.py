@@ -54,7 +54,7 @@ class Change(NamedTuple):
     value: bytes | None
     revision: int
     before: Cell | None = None
-    """Of a deletion: what it deleted."""
+    """What the change deleted or overwrote. Without it, a watch is reset when it reconnects or resumes."""
 
 
 class LeasedPut(Change):
@@ -121,6 +121,7 @@ class Engine(Protocol):
         """Every change of first <= key < end behind that revision, in order, for ever. Raises Compacted.
 
         Those of one revision come together. Nobody cancels it for being silent: it must notice a member that hangs.
+        An empty list says that the stream is established, which ends a watch's outage.
         While nothing changes, it should yield an empty list about once a second, so that the watch can check expiries.
         """
         ...

@@ -132,7 +132,8 @@ def _changes(result: Any) -> Iterator[Change]:
         raise _error("it has been compacted" if "compact_revision" in result else result.get("cancel_reason", ""))
     for event in result.get("events", ()):
         key, value, revision, lease = cell_of(event["kv"])
+        before = cell_of(event["prev_kv"]) if "prev_kv" in event else None
         if event.get("type") == "DELETE":
-            yield Change(key, None, revision, cell_of(event["prev_kv"]) if "prev_kv" in event else None)
+            yield Change(key, None, revision, before)
         else:
-            yield (LeasedPut if lease else Change)(key, value, revision)
+            yield (LeasedPut if lease else Change)(key, value, revision, before)

@@ -29,7 +29,7 @@ log = logging.getLogger("kvstore.client")
 async def changes(
     nodes: Nodes, prefix: str, after: str | None, with_values: bool, timeout_s: float
 ) -> AsyncGenerator[News]:
-    """See Store.changes. Once it has begun, it goes on trying for ever."""
+    """See Store.changes. Once it has begun, it retries for ever and reports each failed attempt."""
     query = {"prefix": prefix, "values": str(with_values).lower(), "timeout": BEGIN_TIMEOUT}
     reader, now_s = _Reader(after or ""), asyncio.get_running_loop().time
     has_begun, deadline_s, pause_s = False, now_s() + timeout_s, FIRST_PAUSE_S
@@ -46,6 +46,8 @@ async def changes(
             except KvstoreError as error:
                 errors[endpoint] = error
                 log.info("watching elsewhere than at %s: %s", endpoint, error)
+                if has_begun:
+                    yield News((), id=reader.id, error=ReadFailed(f"{endpoint}: {error}"))
             nodes.pass_over(endpoint)
         may_pass = (Unavailable, NoNodeReachable, ReadFailed)
         is_hopeless = not any(isinstance(one, may_pass) and "is_lasting" not in one.fields for one in errors.values())

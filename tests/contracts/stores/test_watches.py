@@ -11,6 +11,7 @@ import pytest
 import kvstore
 from kvstore import Client, Compare, Delete, Event, Get, Incr, Put, Watch
 from kvstore.client.stores import kind_of
+from tests.cluster.harness import wait_until
 
 
 def take(watch: Watch, count: int = 1) -> list[Event]:
@@ -68,8 +69,9 @@ def test_an_expiry_is_an_event_though_nobody_reads(db: Client, brief: float) -> 
 
 def test_it_goes_on_behind_an_id_or_reads_anew(db: Client) -> None:
     with db.watch("d/") as watch:
-        db.put("d/1", "")
-        (last,) = take(watch)
+        for _ in range(2):  # an overwrite is part of the history, too
+            db.put("d/1", "")
+            (last,) = take(watch)
     db.put("d/2", "")
     db.delete("d/1")
     with db.watch("d/", after=last.id) as watch:
@@ -78,6 +80,14 @@ def test_it_goes_on_behind_an_id_or_reads_anew(db: Client) -> None:
         assert (kinds(watch), watch.resets) == ({("put", "d/2")}, 1)
     with db.watch("d/", initial=True) as watch:
         assert kinds(watch) == {("put", "d/2")}
+
+
+def test_a_timeout_of_zero_polls_for_events(db: Client) -> None:
+    with db.watch("poll/") as watch:
+        db.put("poll/1", "")
+        wait_until(lambda: watch.next(0) is not None, "the event")
+    with pytest.raises(kvstore.BadRequest, match="max_outage"):
+        db.watch("poll/", max_outage=0)
 
 
 def test_closing_ends_the_loop_of_another_thread(db: Client) -> None:

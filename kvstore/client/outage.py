@@ -1,0 +1,74 @@
+"""Tracks whether a watch is connected to its store, and reports an outage that lasts."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Awaitable
+from typing import TypeVar
+
+from kvstore.errors import KvstoreError, Unavailable
+
+T = TypeVar("T")
+
+WARN_AFTER_S = 2.0
+"""A failover to another node takes less time than this, and is not worth a warning."""
+log = logging.getLogger("kvstore.client")
+
+
+class Outage:
+    """The connection state of one watch. Its event loop changes it; any thread may read it."""
+
+    def __init__(self, prefix: str, limit_s: float | None) -> None:
+        """limit_s: the longest outage that the watch waits out; None means no limit."""
+        self._prefix, self._limit_s = prefix, limit_s
+        self._began_s: float | None = None
+        self._error: KvstoreError | None = None
+        self._warning: asyncio.TimerHandle | None = None
+        self._has_warned = False
+
+    @property
+    def duration_s(self) -> float | None:
+        """The seconds since the outage was noticed, or None while the watch is connected."""
+        began_s = self._began_s
+        return None if began_s is None else time.monotonic() - began_s
+
+    def failed(self, error: KvstoreError) -> None:
+        """Record a failed attempt to reach the store. The first one starts an outage."""
+        self._error = error
+        if self._began_s is None:
+            self._began_s = time.monotonic()
+            self._warning = asyncio.get_running_loop().call_later(WARN_AFTER_S, self._warn)
+
+    def succeeded(self) -> None:
+        """Record a response from the store, which ends the outage if there is one."""
+        if self._has_warned:
+            log.warning("the watch of %r is connected again after %.0f s", self._prefix, self.duration_s)
+        self.cancel_warning()
+        self._began_s, self._error, self._has_warned = None, None, False
+
+    def cancel_warning(self) -> None:
+        """Drop the warning that is not yet due, because the outage or the watch has ended."""
+        if self._warning is not None:
+            self._warning.cancel()
+            self._warning = None
+
+    async def within_limit(self, attempt: Awaitable[T]) -> T:
+        """Await an attempt to reach the store. Raises Unavailable if the outage exceeds its limit meanwhile."""
+        if self._limit_s is None or (duration_s := self.duration_s) is None:
+            return await attempt
+        try:
+            async with asyncio.timeout(self._limit_s - duration_s):
+                return await attempt
+        except TimeoutError:
+            raise Unavailable(
+                f"The watch of {self._prefix!r} was disconnected for more than {self._limit_s:g} s and has ended, so "
+                f"the data that it delivered may be stale. Start a new watch. The last error was: {self._error}"
+            ) from self._error
+
+    def _warn(self) -> None:
+        self._has_warned = True
+        log.warning(
+            "the watch of %r is disconnected and keeps retrying; its data may be stale: %s", self._prefix, self._error
+        )
