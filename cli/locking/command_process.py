@@ -1,4 +1,4 @@
-"""The command under `lock run`: starting it, passing signals on to it, ending it with all that it has started.
+"""The command under `lock run` or `watch`: starting it, passing signals on to it, ending it and its children.
 
 Whose is Ctrl-C? A terminal sends its signals to one process group, the one in its foreground, and lets only that one
 read. So at a terminal the command stays in our group, as it would with `env` or `nice` in front of it: Ctrl-C and
@@ -42,11 +42,17 @@ class CommandProcess:
 
     @classmethod
     async def start(
-        cls, command: Sequence[str], environment: Mapping[str, str], blocked: Iterable[signal.Signals]
+        cls,
+        command: Sequence[str],
+        environment: Mapping[str, str],
+        blocked: Iterable[signal.Signals] = (),
+        *,
+        stdin: bytes | None = None,
     ) -> CommandProcess:
         """Starts the command on our stdin, stdout and stderr. Dies with us. Raises CannotStart.
 
         blocked: the signals that we keep from ourselves, and that it shall not inherit so.
+        stdin: what the command reads on its standard input, instead of ours.
         """
         own_group = not in_a_terminals_foreground()
         if not own_group:
@@ -54,6 +60,7 @@ class CommandProcess:
         try:
             process = await asyncio.create_subprocess_exec(
                 *command,
+                stdin=None if stdin is None else asyncio.subprocess.PIPE,
                 env=environment,
                 close_fds=False,  # what our caller opened for it is the command's, too; what we open is never inherited
                 process_group=0 if own_group else None,
@@ -61,6 +68,9 @@ class CommandProcess:
             )
         except OSError as error:
             raise CannotStart(command[0], error) from error
+        if process.stdin is not None:
+            process.stdin.write(stdin or b"")
+            process.stdin.close()
         return cls(process, own_group)
 
     async def ended(self) -> int:
@@ -83,13 +93,15 @@ class CommandProcess:
         """SIGTERM, and SIGKILL for whoever is left when the grace is over."""
         self.send(signal.SIGTERM)
         self.send(signal.SIGCONT)  # one that is stopped could not heed it
-        with suppress(TimeoutError):
-            async with asyncio.timeout(grace_s):
-                await self._process.wait()
-                while self._is_anyone_left():  # noqa: ASYNC110 - nobody tells
-                    await asyncio.sleep(POLL_EVERY_S)
-        self.send(signal.SIGKILL)
-        await self._process.wait()
+        try:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(grace_s):
+                    await self._process.wait()
+                    while self._is_anyone_left():  # noqa: ASYNC110 - nobody tells
+                        await asyncio.sleep(POLL_EVERY_S)
+        finally:  # a cancellation shortens the grace period, but leaves no process behind
+            self.send(signal.SIGKILL)
+            await self._process.wait()
 
     def _is_anyone_left(self) -> bool:
         if not self.own_group:
@@ -163,6 +175,13 @@ def _adopt_orphans() -> None:
         import ctypes  # noqa: PLC0415 - nobody else needs it
 
         ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
+
+
+def reap_orphans() -> None:
+    """Collect the adopted processes that have exited, so that no zombies pile up. No command may be running."""
+    with suppress(ChildProcessError):
+        while os.waitpid(-1, os.WNOHANG)[0]:
+            pass
 
 
 def _in_the_child(blocked: Iterable[signal.Signals]) -> Callable[[], None]:
