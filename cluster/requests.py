@@ -183,6 +183,13 @@ class Unavailable(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=3)
     """In words, where it is the node that was asked that can't do it now: what is wrong, and what to do."""
 
 
+class VersionMissing(Unavailable, frozen=True, gc=False):
+    """The cluster does not have the version that a read requires. This outcome is never sent to another node."""
+
+    is_before_restore: bool = False
+    """Whether the version is older than the restore of this cluster from a backup."""
+
+
 class Overloaded(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=4):
     """Too much waits already; surely not applied. Worth trying again after retry_after_s."""
 

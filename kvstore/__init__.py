@@ -36,7 +36,7 @@ _HOMES = {
         *("BadFence", "BadRequest", "ConditionFailed", "DiskFull", "Exists", "Fenced", "KvstoreError", "LockHeld"),
         *("LockLost", "NeedsStrong", "NoNodeReachable", "NotAllowed", "NotApplied", "OutcomeUnknown", "Overloaded"),
         *("QuorumUnavailable", "ReadFailed", "ReadTimedOut", "TooLarge", "Unavailable", "VersionMismatch"),
-        *("NotANumber", "NotFound", "OutOfRange", "Unsupported", "ValueMismatch"),
+        *("NotANumber", "NotFound", "OutOfRange", "Unsupported", "ValueMismatch", "VersionLost"),
     ),
 }
 _HOME_OF = {name: home for home, names in _HOMES.items() for name in names}

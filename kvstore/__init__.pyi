@@ -60,4 +60,5 @@ from kvstore.errors import TooLarge as TooLarge
 from kvstore.errors import Unavailable as Unavailable
 from kvstore.errors import Unsupported as Unsupported
 from kvstore.errors import ValueMismatch as ValueMismatch
+from kvstore.errors import VersionLost as VersionLost
 from kvstore.errors import VersionMismatch as VersionMismatch

@@ -13,6 +13,7 @@ KvstoreError
 │   ├── NotAllowed              who asked may not
 │   ├── Unavailable             it could not be done now; later, or through another node, it may
 │   │   ├── QuorumUnavailable   too few replicas could be reached
+│   │   │   └── VersionLost     no replica has the version that a session or `at_least` requires
 │   │   ├── Overloaded          too much to do
 │   │   └── DiskFull            no room on the node's disk
 │   ├── ConditionFailed         the key is not as the write wanted it, or the read under a fence
@@ -150,6 +151,15 @@ class QuorumUnavailable(Unavailable):
     """Too few replicas could be reached."""
 
     code = "quorum-unavailable"
+
+
+class VersionLost(QuorumUnavailable):
+    """The store does not have the version that a session or `at_least` requires, for example after a restore.
+
+    A retry does not help. Start a new session, or read without `at_least`.
+    """
+
+    code = "version-lost"
 
 
 class Overloaded(Unavailable):

@@ -10,7 +10,8 @@ import struct
 from base64 import b64decode, urlsafe_b64encode
 from hashlib import blake2b
 
-from kvstore.storage.ballot import NONE
+from kvstore.errors import VersionLost
+from kvstore.storage.ballot import NONE, version_text
 
 HEADER, NEW = "KV-Session", "new"
 KEYS_MAX = 128
@@ -57,6 +58,17 @@ class Versions:
     def _note(self, digest: bytes, version: int) -> None:
         if digest in self._by_digest or len(self._by_digest) < KEYS_MAX:
             self._by_digest[digest] = max(version, self._by_digest.get(digest, NONE))
+
+
+def version_lost(version: int) -> VersionLost:
+    """The error for a read that requires a version of its key which the store does not have."""
+    text = version_text(version)
+    return VersionLost(
+        f"The store has nothing as new as version {text} of the key. It was restored to an earlier state, the write "
+        "failed, or the version belongs to another key or store. A retry will not help: start a new session "
+        f"(`{HEADER}: {NEW}`), or read without at-least.",
+        lost_version=text,
+    )
 
 
 def _digest_of(key: bytes) -> bytes:

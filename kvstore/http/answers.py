@@ -24,6 +24,7 @@ from multidict import CIMultiDictProxy
 from kvstore.cluster import requests
 from kvstore.errors import KvstoreError, Outcome
 from kvstore.http.backend import ClusterView
+from kvstore.sessions import version_lost
 from kvstore.storage.ballot import version_text
 from kvstore.told import refusal_of
 
@@ -330,6 +331,21 @@ def key_problem(view: ClusterView, asked: Asked, outcome: Failure | Exception) -
         problem = problem_of(outcome, "read")
     acks = outcome.acks if isinstance(outcome, requests.Conflict) else getattr(outcome, "got", 0)
     problem.told = receipt(view, asked.level, asked.needed, acks, getattr(outcome, "replicas", ()))
+    return problem
+
+
+def version_lost_problem(
+    view: ClusterView, asked: requests.ReadRequest, outcome: requests.VersionMissing, *, has_session: bool
+) -> Problem:
+    """The response to a read that requires a version which the cluster does not have.
+
+    A read with `at-least` is documented to get 503 if no replica has the version. It keeps that status unless a restore
+    explains the loss, and `lost_version` tells newer clients not to retry.
+    """
+    error = version_lost(asked.at_least)
+    code = error.code if has_session or outcome.is_before_restore else "quorum-unavailable"
+    problem = Problem(code, error.detail, outcome="none", needed=outcome.needed, got=outcome.got, **error.fields)
+    problem.told = receipt(view, asked.level, asked.needed, outcome.got, outcome.replicas)
     return problem
 
 

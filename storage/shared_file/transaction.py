@@ -87,6 +87,17 @@ class Reading:
         rows = self._connection.execute(schema.SCAN_REGISTERS, (first, bound, limit)).fetchall()
         return [(row[0], cell_of(row)) for row in rows]
 
+    def last_version(self) -> int:
+        """The highest version that a committed write was given. Raises EntryDamaged."""
+        row = self._connection.execute(schema.SELECT_FILE).fetchone()
+        if row is None or not isinstance(row[0], int) or file_checksum(row[0]) != row[1]:
+            raise EntryDamaged(
+                "the highest version that was given has changed on disk: its checksum does not match. No version can "
+                "be given that surely is new; restore the file, or copy what can be read of it into a new one"
+            )
+        last: int = row[0]
+        return last
+
 
 class Writing(Reading):
     """The file while nobody else can change it."""
@@ -99,7 +110,7 @@ class Writing(Reading):
 
     def next_version(self, now_ms: int) -> int:
         """A version above every other that this file has ever given, at any time and in any process."""
-        last = self._read_last_version() if self._last_version is None else self._last_version
+        last = self.last_version() if self._last_version is None else self._last_version
         physical = (now_ms - EPOCH_MS) << _MS_SHIFT
         if physical > BALLOT_MAX:  # the clock is out of all bounds, and must not use up the numbers
             physical = 0
@@ -129,13 +140,3 @@ class Writing(Reading):
         """Called before the commit."""
         if self._last_version is not None:
             self._connection.execute(schema.UPDATE_FILE, (self._last_version, file_checksum(self._last_version)))
-
-    def _read_last_version(self) -> int:
-        row = self._connection.execute(schema.SELECT_FILE).fetchone()
-        if row is None or not isinstance(row[0], int) or file_checksum(row[0]) != row[1]:
-            raise EntryDamaged(
-                "the highest version that was given has changed on disk: its checksum does not match. No version can "
-                "be given that surely is new; restore the file, or copy what can be read of it into a new one"
-            )
-        last: int = row[0]
-        return last

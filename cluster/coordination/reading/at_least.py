@@ -2,6 +2,9 @@
 
 Terry et al., "Session Guarantees for Weakly Consistent Replicated Data" (1994). An origin only grows along the history
 of a key, so any copy that is new enough will do: mostly the first that is asked.
+
+A version may also never arrive: the cluster was restored from a backup, its data directories were put back from copies,
+or the write that a weak read saw has failed. The client is then told so, because a retry would not help.
 """
 
 from __future__ import annotations
@@ -15,11 +18,14 @@ from kvstore.cluster.levels import Level
 from kvstore.cluster.link.transport import ask
 from kvstore.cluster.protocol.messages import Held, Prepare, Read, Refused
 from kvstore.cluster.repair.parts import Parts
-from kvstore.cluster.requests import Found, ReadOutcome, ReadRequest, Unavailable
-from kvstore.storage.ballot import NONE, version_text
+from kvstore.cluster.requests import Found, ReadOutcome, ReadRequest, Unavailable, VersionMissing
+from kvstore.cluster.snapshots.entries import RESTORE_KEY, Mark
+from kvstore.storage.ballot import NONE, unix_ms_of, version_text
 
 ASK_S, PAUSE_S = 0.25, 0.02
 """How long a replica has to answer, and the pause before all are asked again; both grow with each round."""
+LAG_ROUNDS = 3
+"""A version that is still missing after this many rounds is compared with the time of the last restore."""
 
 
 async def read_at_least(parts: Parts, coordinator: Coordinator, request: ReadRequest) -> ReadOutcome:
@@ -27,8 +33,10 @@ async def read_at_least(parts: Parts, coordinator: Coordinator, request: ReadReq
     now_s, key, version, rounds = parts.context.clock.monotonic_s, request.key, request.at_least, 0
     deadline_s = now_s() + request.timeout_s
     outcome = await coordinator.read(request)
+    restored_ms, is_on_no_replica = None, False
     while isinstance(outcome, Found) and (outcome.record is None or outcome.record.origin < version):
         topology, rounds = parts.topology(), rounds + 1
+        without_it = set()
         for slot in parts.context.roster.readable(topology.replicas_of(key)):
             within_s = min(ASK_S * rounds, deadline_s - now_s())
             held = await ask(parts.context.transport, slot, Read(key, value=True), within_s)
@@ -39,12 +47,36 @@ async def read_at_least(parts: Parts, coordinator: Coordinator, request: ReadReq
             if held.record is not None and held.record.origin >= version and request.level is not Level.STRONG:
                 names = tuple(sorted({*outcome.replicas, *topology.names([slot])}))
                 return Found(coordinator.shown(key, held.record), len(names), names)
+            if held.record is None or held.record.origin < version:
+                without_it.add(slot)
+        # A member that is down may hold the write as a hint, even if it is no replica of the key.
+        are_all_up = all(map(parts.context.transport.is_alive, topology.by_slot))
+        is_on_no_replica |= are_all_up and without_it.issuperset(topology.replicas_of(key))
+        if rounds >= LAG_ROUNDS and restored_ms is None:
+            restored_ms = await _restored_ms(parts, coordinator, min(ASK_S, deadline_s - now_s()))
+        if restored_ms and unix_ms_of(version) < restored_ms:
+            return VersionMissing(request.needed, 0, (), is_before_restore=True)
         if now_s() + 2 * PAUSE_S * rounds >= deadline_s:
-            why = f"the replicas that it reaches have nothing as new as version {version_text(version)} of the key"
+            if is_on_no_replica:
+                return VersionMissing(request.needed, 0, ())
+            why = (
+                f"the replicas that it reaches have nothing as new as version {version_text(version)} of the key "
+                "(if the cluster was restored since that version, start a new session or read without at-least)"
+            )
             return Unavailable(request.needed, 0, (), why)
         await asyncio.sleep(PAUSE_S * rounds)
         outcome = await coordinator.read(replace(request, timeout_s=deadline_s - now_s()))
     return outcome
+
+
+async def _restored_ms(parts: Parts, coordinator: Coordinator, within_s: float) -> int | None:
+    """Return the Unix time at which the last restore began: 0 if there was none, None if the read fails."""
+    if within_s <= 0:
+        return None
+    found = await coordinator.read(ReadRequest(RESTORE_KEY, Level.STRONG, parts.topology().majority, within_s))
+    if not isinstance(found, Found):
+        return None
+    return Mark.decode(None if found.record is None else found.record.value).began_ms
 
 
 async def _floor(parts: Parts, slot: int, key: bytes, within_s: float) -> int:

@@ -216,6 +216,8 @@ def error_of_fields(status: int, fields: Mapping[str, Any], headers: Mapping[str
     """The error that a problem object becomes: of an answer, or of one operation of a batch."""
     code = str(fields.get("code") or f"status-{status}")
     detail = str(fields.get("detail") or fields.get("title") or f"The node answered {status} and gave no reason.")
+    if "lost_version" in fields:  # a node may send it as `quorum-unavailable`, which older clients know
+        code = errors.VersionLost.code
     more = {name: value for name, value in fields.items() if name not in _NAMED}
     wait = headers.get("Retry-After", "")
     if wait.isascii() and wait.isdigit():  # else it is a date

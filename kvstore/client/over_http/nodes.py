@@ -55,6 +55,7 @@ from kvstore.errors import (
     ReadFailed,
     ReadTimedOut,
     Unavailable,
+    VersionLost,
 )
 from kvstore.limits import TTL_S_MIN
 from kvstore.paths import BATCH, CLUSTER, COUNT, LISTING, LIVE, RANDOM_KEY
@@ -483,7 +484,7 @@ class _Tries:
     def _judge(self, endpoint: str, error: KvstoreError, is_replay: bool) -> None:
         """Notes when that node may be asked again. is_replay: all will say the same. Raises what ends the request."""
         request = self._request
-        may_go_on = isinstance(error, Unavailable | NoNodeReachable | ReadFailed)
+        may_go_on = isinstance(error, Unavailable | NoNodeReachable | ReadFailed) and not isinstance(error, VersionLost)
         if isinstance(error, OutcomeUnknown):
             self._was_lost, may_go_on = True, request.may_repeat or self._key is not None
         if self._is_in_doubt:
