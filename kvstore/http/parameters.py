@@ -120,6 +120,7 @@ class Choice(msgspec.Struct, frozen=True, gc=False):
     max: int | None = None
     all: bool = False
     saved: bool = False
+    heartbeat: bool = False
 
     def strengthened(self, majority: int) -> Choice:
         """The same at the strong level."""
@@ -196,7 +197,7 @@ def parameter_set(level: Level) -> Mapping[str, Parameters]:
         "txn": Parameters("a transaction", write, Level.STRONG),
         "count": Parameters("a count", (*page, "consistency", "r", "timeout"), level, limit=0),
         "sweep": Parameters("a delete by prefix", (*page, "all", "r", *write), level, limit=0),
-        "watch": Parameters("a watch", ("prefix", "values", "after", "timeout"), level),
+        "watch": Parameters("a watch", ("prefix", "values", "after", "heartbeat", "timeout"), level),
         "batch": Parameters("a batch", ("consistency", "r", "w", "timeout", "idempotency"), level),
         "listing": Parameters("a listing", (*page, "values", "consistency", "r", "timeout"), level),
         "placement": Parameters("a key's placement", ("key", "versions", "timeout"), level, needed="key"),
@@ -297,7 +298,7 @@ _PARSERS: dict[str, Callable[[str], Any]] = {
     "limit": lambda text: checks.limit(_whole("limit", text)),
     **{
         name: partial(_switch, name)
-        for name in ("values", "versions", "different", "details", "keep-ttl", "all", "saved")
+        for name in ("values", "versions", "different", "details", "keep-ttl", "all", "saved", "heartbeat")
     },
     **{name: partial(_number, name) for name in ("by", "min", "max")},
     **{name: partial(_version, name) for name in ("at-least", "newer-than")},

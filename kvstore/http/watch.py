@@ -16,11 +16,12 @@ from aiohttp import HttpVersion11
 from kvstore.access.rights import Right
 from kvstore.cluster.watching.events import Blind, Event
 from kvstore.cluster.watching.watches import Watch
-from kvstore.http.answers import NOSNIFF, Answer, Problem, overloaded
+from kvstore.http.answers import Answer, Problem, overloaded
 from kvstore.http.connection import Connection, waiting_client
 from kvstore.http.dispatch import Visit
+from kvstore.http.event_source import STREAM_HEADERS
 from kvstore.http.guard import shared_with_origin
-from kvstore.paths import EVENT_STREAM, value_members
+from kvstore.paths import value_members
 from kvstore.storage.ballot import version_text
 
 WATCHERS_MAX = 20_000
@@ -35,9 +36,6 @@ CHUNK_BYTES = 64 * 1024
 STREAMS_A_TURN = 100
 ROOM_S = 0.02
 """So often it is seen whether who catches up has read."""
-HEADERS = (
-    f"Content-Type: {EVENT_STREAM}; charset=utf-8\r\nCache-Control: no-store\r\nX-Accel-Buffering: no\r\n{NOSNIFF}"
-)
 STOPPING, TOO_SLOW = "this node is stopping", "events came faster than they were read, and were dropped"
 
 
@@ -58,7 +56,7 @@ class Streams:
     async def serve(self, visit: Visit) -> Answer:
         """GET and HEAD."""
         if visit.head.method == "HEAD":
-            return Answer(200, HEADERS, b"")
+            return Answer(200, STREAM_HEADERS, b"")
         if len(self.open) >= self._count_max:
             raise overloaded(f"{self._count_max:,} watch at this node already, which is all it can take. Ask another.")
         stream, service = Stream(self, visit), visit.service
@@ -123,7 +121,7 @@ class Stream(Answer):
     """An answer without an end, and the Watcher whose events it bears."""
 
     def __init__(self, streams: Streams, visit: Visit) -> None:
-        super().__init__(200, HEADERS + shared_with_origin(visit.head), b"")
+        super().__init__(200, STREAM_HEADERS + shared_with_origin(visit.head), b"")
         self._streams, self._visit, self.keep_alive = streams, visit, False
         self._connection = cast(Connection, visit.request.protocol)
         self.wants_values, self._is_chunked = visit.choice.values, visit.head.version == HttpVersion11
@@ -239,7 +237,9 @@ class Stream(Answer):
             if self._backlog:
                 self._streams.flush_soon(self)
         elif self._quiet_looks >= QUIET_LOOKS:
-            self._send(f": alive\nid: {self.watch.id()}\n\n".encode())
+            # A browser hides comments from its page, so a page has to ask for an event.
+            alive = 'event: alive\ndata: {"kind":"alive"}' if self._visit.choice.heartbeat else ": alive"
+            self._send(f"{alive}\nid: {self.watch.id()}\n\n".encode())
 
     def _keep(self, data: bytes) -> None:
         self._backlog.append(data)
