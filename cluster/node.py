@@ -21,6 +21,7 @@ from kvstore.cluster.coordination.coordinator import Coordinator
 from kvstore.cluster.coordination.drive import BUDGET_SHARE, Context
 from kvstore.cluster.coordination.reading.at_least import read_at_least
 from kvstore.cluster.coordination.reading.listing import Listing
+from kvstore.cluster.coordination.reading.sizes import ValueSizes
 from kvstore.cluster.coordination.writing.company import Company
 from kvstore.cluster.coordination.writing.forwarding import Forwards
 from kvstore.cluster.coordination.writing.merge_back import MergeBack
@@ -224,7 +225,7 @@ class ClusterNode:
         parts = Parts(
             self.context, self.replica, engine, commits, self.marks, self.trees, self.fitness, tasks, topology, slot
         )
-        self.transactions = Transactions(parts, self.coordinator, self.primary.lines)
+        self.transactions, self.sizes = Transactions(parts, self.coordinator, self.primary.lines), ValueSizes(parts)
         self._read_at_least = partial(read_at_least, parts, self.coordinator)
         self.register = TopologyRegister(parts, self.learn)
         self.recollection = Recollection(
@@ -251,7 +252,7 @@ class ClusterNode:
         self.anti_entropy = AntiEntropy(parts, anti_entropy_interval_s, self.floor_member.adopt)
         self.floors = Floors(parts, self.anti_entropy.comparing, purge_after_s, clock_offset_max_s)
         self._pace, above_all = Pace(clock, move_bytes_per_s), partial(self.recollection.rounds.above_all, margin=False)
-        self.watches = Watches(Asking(parts, self.coordinator.read), self.recollection.boot, purge_after_s)
+        self.watches = Watches(Asking(parts, self.coordinator.read, self.sizes), self.recollection.boot, purge_after_s)
         self.mover = Mover(
             parts, self.register, self._pace, self.hints, self.merge_back, above_all, self.watches.are_behind
         )
@@ -363,7 +364,7 @@ class ClusterNode:
 
     def _handle(self, kind: type, request: Request, age_ms: int, respond: Respond, token: int) -> None:
         if kind is DigestRead:
-            self.replica.handle_digest_read(request, respond, token)  # type: ignore[arg-type]
+            self._handle_digest_read(request, respond, token)  # type: ignore[arg-type]
         elif kind is AcceptMany:
             self.replica.handle_accepts(request, respond, token)  # type: ignore[arg-type]
         elif kind is PrepareMany:
@@ -387,6 +388,12 @@ class ClusterNode:
             self.locks.handle(request, age_ms, why_unfit, respond, token)  # type: ignore[arg-type]
         else:
             self._handle_rare(request, age_ms, respond, token)  # type: ignore[arg-type]
+
+    def _handle_digest_read(self, request: DigestRead, respond: Respond, token: int) -> None:
+        if request.wants_sizes:
+            self._tasks.spawn(self.sizes.respond(request, respond, token), "tell the sizes of values")
+        else:
+            self.replica.handle_digest_read(request, respond, token)
 
     def _handle_one(self, request: ReplicaRequest, respond: Respond, token: int) -> None:
         """Rounds ask whom their topology names; a repair may come to who has dropped the partition since it began."""

@@ -16,7 +16,13 @@ LIST_LIMIT_MAX = 1_000
 """A page is merged in memory from as many replicas as are asked."""
 OPERATIONS_MAX = 1_000
 BATCH_BYTES_MAX = 16 << 20
-"""With OPERATIONS_MAX: what one batch may take of memory and time; of what it reads as much again."""
+"""The bytes of values that one batch or transaction may contain, and also the bytes of values that it may return."""
+BATCH_BODY_BYTES_MAX = 6 * BATCH_BYTES_MAX + (8 << 20)
+"""The JSON body of a batch or a transaction. An escape takes up to six bytes for each byte of a value or a key."""
+TRANSACTION_STORED_BYTES_MAX = 32 << 20
+"""The current values of all keys that one transaction names. A node holds several copies of them while it runs."""
+TRANSACTION_APPENDED_BYTES_MAX = 1 << 30
+"""The sizes of the values after each append of one transaction, added up. Copying them blocks the node."""
 TRANSACTION_KEYS_MAX = 100
 """That one changes. All are held until its end; it may compare and read more, up to OPERATIONS_MAX."""
 TOKEN_CHARACTERS_MAX = 256

@@ -6,9 +6,9 @@ import math
 from datetime import UTC, datetime
 
 from kvstore import errors
-from kvstore.cluster.protocol.edits import Append, Edit, Unsuitable
+from kvstore.cluster.protocol.edits import Edit, Unsuitable
 from kvstore.cluster.requests import ALWAYS, FENCES_MAX, BadFence, Condition, ConditionKind, Conflict
-from kvstore.limits import BATCH_BYTES_MAX
+from kvstore.size_limits import too_large
 from kvstore.storage.ballot import version_text
 from kvstore.storage.record import Record
 
@@ -79,9 +79,7 @@ def refusal_of_edit(edit: Edit, why: Conflict | Unsuitable) -> errors.NotApplied
         case "out-of-range":
             detail = f"The sum would be beyond its limits; nothing was written, and the counter stays at {why.number}."
             return errors.OutOfRange(detail, version=version, value=int(why.number or 0))
-    is_append = isinstance(edit.action, Append)
-    what, limit = "The value" if is_append else "What is read", getattr(edit.action, "bytes_max", BATCH_BYTES_MAX)
-    return errors.TooLarge(f"{what} would have more than {limit:,} bytes; nothing was written.", limit=limit)
+    return too_large(edit, why)
 
 
 def expires_in_s(record: Record, now_ms: int) -> float | None:

@@ -232,6 +232,12 @@ class Engine(Protocol):
         Each row's checksum has been verified; one that does not match is Damaged.
         """
 
+    async def describe(self, keys: Sequence[bytes]) -> list[ScanEntry]:
+        """Return the committed records of these keys with the sizes of their values, without reading the values.
+
+        Keys without a record and damaged rows are left out. Raises StorageError.
+        """
+
     async def scan(
         self, prefix: bytes, after: bytes | None, limit: int, values: bool, value_bytes_max: int
     ) -> ScanPage:

@@ -20,6 +20,7 @@ from kvstore.cli.output import show_rows, visible
 from kvstore.client.arguments import checked, checked_comparison
 from kvstore.client.values import Compare, Get, GetSet, Incr, Step, Touch
 from kvstore.errors import KvstoreError
+from kvstore.limits import BATCH_BODY_BYTES_MAX
 
 _KINDS = {kind.__name__.lower(): kind for kind in get_args(Step)}
 
@@ -62,7 +63,7 @@ def txn_command(choices: Choices, *, source: str, fence: str | None) -> None:
 def _document(source: str) -> _Document:
     """In UTF-8, with a byte order mark or without, or in UTF-16 as PowerShell saves it. A list is one of operations."""
     try:
-        said = json.loads(read_file(source), object_pairs_hook=_unambiguous)
+        said = json.loads(read_file(source, BATCH_BODY_BYTES_MAX), object_pairs_hook=_unambiguous)
         return msgspec.convert({"operations": said} if isinstance(said, list) else said, _Document)
     except (ValueError, RecursionError, msgspec.ValidationError) as fault:
         named = "standard input" if source == "-" else repr(source)

@@ -21,8 +21,15 @@ from kvstore.settings import VALUE_BYTES_MAX_MAX
 _IF_A_STORE = "to work on a file in place of nodes, name it before the command: kvstore --file PATH ..."
 
 
-def read_limited(source: BinaryIO) -> bytes:
-    """All that can be read, but never more than a node may take: raises TooLarge instead of filling the memory."""
+def read_limited(source: BinaryIO, json_bytes_max: int | None = None) -> bytes:
+    """Read all of it, but raise TooLarge instead of reading more than any node accepts.
+
+    json_bytes_max is the limit if the source is a JSON document that contains values, and not itself a value.
+    """
+    if json_bytes_max is not None:
+        if len(document := source.read(json_bytes_max + 1)) > json_bytes_max:
+            raise TooLarge(f"larger than {json_bytes_max:,} bytes, which is more JSON than any node accepts")
+        return document
     value = source.read(VALUE_BYTES_MAX_MAX + 1)
     if len(value) > VALUE_BYTES_MAX_MAX:
         raise TooLarge(
@@ -54,16 +61,16 @@ def value_of(argument: str | None, file: str | None) -> bytes:
         raise click.UsageError(f"{error.message}; {hint}") from error
 
 
-def read_file(path: str) -> bytes:
+def read_file(path: str, json_bytes_max: int | None = None) -> bytes:
     """All of it; `-` is stdin. Raises UsageError."""
     named = "standard input" if path == "-" else repr(path)
     try:
         if path != "-":
             with Path(path).open("rb") as file:
-                return read_limited(file)
+                return read_limited(file, json_bytes_max)
         if sys.stdin.isatty():
             note("kvstore: what you type now is read; Ctrl-D at the beginning of a line ends it")
-        return read_limited(sys.stdin.buffer)
+        return read_limited(sys.stdin.buffer, json_bytes_max)
     except OSError as error:
         raise click.UsageError(f"{named} can't be read, so nothing was written: {error.strerror}") from error
     except TooLarge as error:

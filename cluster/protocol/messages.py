@@ -54,6 +54,8 @@ class Digests(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=30):
 
     ballots: list[int]
     """NONE for no record; UNSEEN where it could not be said at once: ask for that key alone."""
+    entries: tuple[ScanEntry, ...] = ()
+    """The response to `wants_sizes`: the records of the keys, without their values."""
 
 
 class Promised(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=21):
@@ -210,6 +212,8 @@ class DigestRead(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=6):
 
     grant: ClassVar[type] = Digests
     keys: list[Key]
+    wants_sizes: bool = False
+    """Asks for the sizes of the values in place of the ballots. Older nodes ignore it, and send no sizes."""
 
 
 class Prepare(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2):

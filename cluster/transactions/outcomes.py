@@ -47,6 +47,9 @@ class TransactionRequest(Struct, frozen=True):
     once: Once | None = None
     registers: list[bytes] = []
     """Where its attempts are decided; filled while it is carried out, for who asks where its time went."""
+    refusal: Failed | None = None
+    """Set if the transaction exceeds a size limit, so that no key may be locked. With `once` the refusal is recorded as
+    the verdict, unless an earlier request with the same idempotency key has one. Then that verdict is returned."""
 
     @property
     def only_deletes(self) -> bool:

@@ -64,7 +64,7 @@ class Transaction:
 
     async def run(self, *, in_order: bool) -> Ended | NameReused | Unknown | Unavailable | Overloaded:
         """After the last two it is surely not applied, and another attempt may follow."""
-        answer = await self._lock_all(in_order) or await self.confirm() or self._answer()
+        answer = self._request.refusal or await self._lock_all(in_order) or await self.confirm() or self._answer()
         is_change = isinstance(answer, Applied) and any(edit.writes for _, edit in self._request.edits)
         if isinstance(answer, Applied | Failed) and (is_change or self._request.once is not None):
             return await self._decide(answer)
@@ -104,8 +104,8 @@ class Transaction:
         if len(self.intents) == 1:
             return None
         outcomes = await self._propose([(key, Lock(self.attempt, (), holds_others=True)) for key in self.intents])
-        found = [intent_of(one.record) if isinstance(one, Settled) else None for one in outcomes]
-        return None if found == list(self.intents.values()) else BUSY
+        found = (intent_of(one.record) if isinstance(one, Settled) else None for one in outcomes)  # one copy at a time
+        return None if all(one == held for one, held in zip(found, self.intents.values(), strict=True)) else BUSY
 
     def _answer(self) -> Applied | Failed:
         results: dict[int, Edited] = {}

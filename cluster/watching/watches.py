@@ -111,8 +111,9 @@ class Watch:
     async def _tell_all(self, missed: dict[bytes, list[Note]], has_room: Callable[[], Awaitable[bool]]) -> None:
         keys = list(missed)
         while keys and await has_room():
-            some, keys = keys[:KEYS_AT_ONCE], keys[KEYS_AT_ONCE:]
             async with self._watches.resuming:
+                some = await self._watches.asking.first_that_fit(keys[:KEYS_AT_ONCE])
+                del keys[: len(some)]
                 found = await asyncio.gather(*map(self._watches.asking.read, some))
             for key, held in zip(some, found, strict=True):
                 notes = missed.pop(key)

@@ -6,13 +6,14 @@ What is asked is checked as a node checks it; what it does to a record is the cl
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import cache
 from typing import Any, NamedTuple
 
 import msgspec
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from kvstore import checks, limits
+from kvstore import checks, limits, size_limits
 from kvstore.client import values
 from kvstore.client.arguments import bytes_of
 from kvstore.client.store import Terms
@@ -23,7 +24,7 @@ from kvstore.cluster.protocol import edits
 from kvstore.cluster.protocol.changes import OLDEST, highest_seen
 from kvstore.cluster.protocol.messages import KEY_BYTES_MAX
 from kvstore.cluster.requests import ALWAYS, BadFence, Condition, ConditionKind, Conflict, Fence
-from kvstore.errors import KIND_OF_CODE, BadRequest, KvstoreError, NotApplied, QuorumUnavailable, TooLarge
+from kvstore.errors import KIND_OF_CODE, BadRequest, KvstoreError, NotApplied, QuorumUnavailable
 from kvstore.storage.ballot import NONE, parse_version, version_text
 from kvstore.storage.record import Record
 from kvstore.told import expires_in_s, refusal_of, refusal_of_edit, rfc3339
@@ -49,7 +50,7 @@ def plan(compare: Sequence[values.Compare], steps: Sequence[values.Step]) -> lis
     planned = [_planned(one, compare=place) for place, one in enumerate(compare)]
     planned += [_planned(one, operation=place) for place, one in enumerate(steps)]
     checks.transaction([(key, edit) for key, edit, _ in planned])
-    check_size(steps)
+    size_limits.check_sent(size_limits.bytes_sent(edit for _, edit, _ in planned))
     return planned
 
 
@@ -92,12 +93,11 @@ def _action_of(step: values.Put | values.Delete | values.Edit) -> edits.Set | ed
 
 
 def check_size(operations: Sequence[values.Step]) -> None:
-    """Of a batch or a transaction. Raises TooLarge."""
+    """Raise TooLarge if the values of a batch have too many bytes together."""
     size = sum(
         len(bytes_of(one.value)) for one in operations if isinstance(one, values.Put | values.Append | values.GetSet)
     )
-    if size > (limit := limits.BATCH_BYTES_MAX):
-        raise TooLarge(f"A call has {limit:,} bytes of values at most, not {size:,}; nothing was done.", limit=limit)
+    size_limits.check_sent(size)
 
 
 def condition_of(if_match: object) -> Condition:
@@ -168,18 +168,21 @@ class Moment(NamedTuple):
 
 def run(planned: Sequence[Planned], moment: Moment) -> tuple[list[Any], dict[bytes, Record]]:
     """The result of each step and the records to write; or only the refusal, and none."""
+    stored = cache(lambda key: moment.record(key) or _NOTHING)
+    checked = size_limits.check_transaction((one[:2] for one in planned), lambda key: len(stored(key).value or b""))
+    if isinstance(checked, edits.Failed):
+        _, edit, place = planned[checked.place]
+        return [_at(place, refusal_of_edit(edit, checked.why))], {}
     changed: dict[bytes, Record] = {}
-    results, left = [], limits.BATCH_BYTES_MAX
+    results = []
     for key, edit, place in planned:
-        base = changed.get(key) or moment.record(key) or _NOTHING
+        base = changed.get(key) or stored(key)
         if edit.fence and (refusal := never_granted(moment.lock(edit.fence.lock), base, edit.fence, "written")):
             return [_at(place, refusal)], {}
         ran = edits.run([replace(edit, now_ms=moment.now_ms)], base, moment.version)
         if isinstance(ran, edits.Failed):
             return [_at(place, refusal_of_edit(edit, ran.why))], {}
         (edited,) = ran.results
-        if edited.told is not None and (left := left - len(edited.told.value or b"")) < 0:
-            return [_at(place, refusal_of_edit(edit, edits.Unsuitable("too-large", None)))], {}
         if ran.record != base:
             changed[key] = ran.record
         if edit.action is not None:

@@ -69,6 +69,10 @@ class Sender(Protocol):
         """The answer is written."""
 
 
+LARGE_BODY_BYTES = 4 << 20
+"""A larger response body is not copied to join it to its headers."""
+
+
 class Answer:
     """What aiohttp's handler asks of a response: prepare, write_eof, keep_alive."""
 
@@ -94,7 +98,11 @@ class Answer:
         transport = request.transport
         if transport is None or transport.is_closing():
             raise ClientConnectionResetError("the client has gone")
-        transport.write(self.wire(request))
+        if len(self.body) > LARGE_BODY_BYTES and request.method != "HEAD":
+            transport.write(self._head_lines(request))
+            transport.write(self.body)
+        else:
+            transport.write(self.wire(request))
         if request.protocol.writing_paused:
             await request.writer.drain()
             if request.transport is None:
@@ -103,6 +111,10 @@ class Answer:
 
     def wire(self, head: Head) -> bytes:
         """All of it as it goes over the wire, in answer to that request. Settles `keep_alive`."""
+        lines = self._head_lines(head)
+        return lines if head.method == "HEAD" else lines + self.body
+
+    def _head_lines(self, head: Head) -> bytes:
         length = "" if self.status in _NO_CONTENT else f"Content-Length: {len(self.body)}\r\n"
         connection = ""
         if not (self.keep_alive and head.keep_alive):
@@ -110,8 +122,7 @@ class Answer:
             connection = "Connection: close\r\n"
         elif head.version.minor == 0:
             connection = "Connection: keep-alive\r\n"
-        lines = f"{_STATUS_LINES[self.status]}{self.headers}{length}{connection}{self.common}\r\n".encode("ascii")
-        return lines if head.method == "HEAD" else lines + self.body
+        return f"{_STATUS_LINES[self.status]}{self.headers}{length}{connection}{self.common}\r\n".encode("ascii")
 
 
 class ReadyAnswer(Answer):

@@ -7,13 +7,14 @@ are asked of cluster/locks/locks.py directly.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
 from typing import Any, Literal, Protocol, TypeVar
 
 import msgspec
 
 from kvstore.cluster.coordination.reading.copies import Copies
+from kvstore.cluster.coordination.reading.sizes import Entries
 from kvstore.cluster.locks.register import Register
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.moving.admin import Admin
@@ -99,6 +100,12 @@ class Backend(Protocol):
 
     async def transact(self, request: TransactionRequest) -> TransactionOutcome:
         """Edits of one key or of several."""
+
+    def known_size(self, key: bytes) -> int | None:
+        """See ValueSizes.known."""
+
+    async def look_up_sizes(self, keys: Collection[bytes], timeout_s: float, *, quorum: bool) -> Entries:
+        """See ValueSizes.look_up."""
 
     def write_above(self, version: int) -> None:
         """Weak writes through this node are newer from now on, unless no clock that is right can have given that."""

@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 from base64 import b64decode
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 from itertools import chain
 from typing import Any, Literal
@@ -55,11 +55,14 @@ from kvstore.http.answers import (
 from kvstore.http.bodies import decode_json, refuse_ambiguity
 from kvstore.http.conditions import IF_ABSENT, parse_fence, parse_if_match
 from kvstore.http.dispatch import Service, Visit
+from kvstore.http.json_outline import outline_of
 from kvstore.http.kv import choose_anew, expiry_members
 from kvstore.http.parameters import Choice, parse_ttl
-from kvstore.limits import BATCH_BYTES_MAX, DEFAULT_CONTENT_TYPE
+from kvstore.http.value_budget import BUDGET_BYTES, SMALL_BYTES
+from kvstore.limits import BATCH_BODY_BYTES_MAX, BATCH_BYTES_MAX, DEFAULT_CONTENT_TYPE
 from kvstore.logs import escape_key
 from kvstore.paths import value_members
+from kvstore.size_limits import check_sent
 from kvstore.storage.ballot import version_text
 
 # -- operations: how they are written, and the requests that they stand for --------------------------------------------
@@ -114,10 +117,11 @@ class Named(Struct):
 def parse_batch(body: bytes) -> Sequence[Sent]:
     """The operations of a batch, each still to be checked. Raises BadRequest bad-json or too-large."""
     at_once = _parse_at_once(body) if len(body) <= AT_ONCE_BYTES_MAX else None
+    outline = outline_of(body)
     operations = decode_json(body, BatchBody).operations if at_once is None else at_once
     checks.operations(len(operations))
     if at_once is None:
-        refuse_ambiguity(body)
+        refuse_ambiguity(outline)
     return operations
 
 
@@ -207,11 +211,13 @@ def refuse_fields(operation: WrittenOperation, names: tuple[str, ...]) -> None:
 
 # -- a batch under way -------------------------------------------------------------------------------------------------
 
-ANSWER_BYTES_MAX = 16 << 20
+ANSWER_BYTES_MAX = BATCH_BYTES_MAX
 """Values that one batch reads, together: a thousand values of 1 MiB would be a gigabyte of answer."""
 SIDE_BY_SIDE = 128
 """Operations of one batch under way at once, and begun in one turn of the loop: enough to fill the shared messages and
 commits, too few to starve other requests."""
+BYTES_SIDE_BY_SIDE = BUDGET_BYTES // 2
+"""The bytes of stored and sent values of the operations under way. An operation with more runs alone."""
 MORE_AT = 0.5
 """More are begun once no more than this share of those is under way. Were each to make room for the next as it ends,
 they would soon go out a few at a time, each few with messages and commits of their own."""
@@ -227,7 +233,17 @@ log = structlog.get_logger()
 class BatchRun:
     """The operations of one batch."""
 
-    def __init__(self, service: Service, choice: Choice, request_id: str, caller: Caller) -> None:
+    def __init__(
+        self,
+        service: Service,
+        choice: Choice,
+        request_id: str,
+        caller: Caller,
+        sizes: Mapping[bytes, int] | None = None,
+    ) -> None:
+        """sizes: of the stored values. It is given where the operations need more memory than they may use at once."""
+        self._sizes, self._bytes_under_way = sizes, 0
+        self._written_keys: set[bytes] = set()
         self._service, self._choice, self._request_id, self._caller = service, choice, request_id, caller
         self._backend = service.backend
         loop = asyncio.get_running_loop()
@@ -249,7 +265,8 @@ class BatchRun:
     async def results(self, operations: Sequence[Sent]) -> list[Result]:
         """Carries all operations out; their results, in order.
 
-        Cancelled, it begins no more of them; what was begun goes on, and nobody hears of its end.
+        Cancelled, it begins no more of them; what was begun goes on, and nobody hears of its end. Raises TooLarge,
+        before any is begun, if their values have too many bytes together.
         """
         self._results = [{} for _ in operations]
         self._sort(operations)
@@ -268,6 +285,7 @@ class BatchRun:
     def _sort(self, operations: Sequence[Sent]) -> None:
         """Those that may begin at once, those that wait for others, and those that are refused."""
         choice, value_bytes_max, keys = self._choice, self._service.value_bytes_max, set[bytes]()
+        sent = 0
         for index, operation in enumerate(operations):
             try:
                 request = parse_operation(operation, choice, value_bytes_max)
@@ -278,11 +296,16 @@ class BatchRun:
                 self._results[index] = self._refused(operation, Problem.of(refusal))
                 continue
             self._left += 1
+            if type(request) is WriteRequest:
+                self._written_keys.add(request.key)
+                if (sent := sent + len(request.value or b"")) > BATCH_BYTES_MAX:
+                    continue  # only the total is still of interest
             if request.key in keys:
                 self._behind.setdefault(request.key, deque()).append((index, request))
             else:
                 keys.add(request.key)
                 self._ready.append((index, request))
+        check_sent(sent)
 
     def _refused(self, operation: Sent, problem: Problem) -> Result:
         """The result of an operation that means nothing. Its key is told where it has a text for one."""
@@ -306,11 +329,33 @@ class BatchRun:
                 self._call_soon(self._begin_some)
                 break
             count = min(room, SIDE_BY_SIDE - begun, len(self._ready))
-            some = [self._ready.popleft() for _ in range(count)]
+            some = [self._ready.popleft() for _ in range(count)] if self._sizes is None else self._take_fitting(count)
+            if not some:
+                break
             begun += len(some)
             self._under_way += len(some)
             self._begin(some)
         self._is_beginning = False
+
+    def _take_fitting(self, count: int) -> list[Step]:
+        """Take up to `count` ready operations, as long as the values under way fit into memory together."""
+        some: list[Step] = []
+        while len(some) < count:
+            cost = self._cost(self._ready[0][1])
+            if self._bytes_under_way and self._bytes_under_way + cost > BYTES_SIDE_BY_SIDE:
+                break
+            self._bytes_under_way += cost
+            some.append(self._ready.popleft())
+        return some
+
+    def _cost(self, request: Request) -> int:
+        stored = self._sizes.get(request.key, 0) if self._sizes else 0
+        return stored + len(request.value or b"") if isinstance(request, WriteRequest) else stored
+
+    def _cannot_be_returned(self, request: Request) -> bool:
+        """Whether this is a get of a large value after the response is full, so that reading it would be wasted."""
+        is_get = type(request) is ReadRequest and request.fence is None and request.key not in self._written_keys
+        return is_get and self._cost(request) > SMALL_BYTES
 
     def _begin(self, some: list[Step]) -> None:
         """Begins them: strong writes together, all else each by itself."""
@@ -318,7 +363,9 @@ class BatchRun:
         together: list[Step] = []
         for begun in some:
             request = begun[1]
-            if left_s <= 0:
+            if self._bytes_left < 0 and self._cannot_be_returned(request):
+                self._ended(begun, _response_too_large())
+            elif left_s <= 0:
                 late = overloaded("The batch's time was up before this operation was begun; send it again.")
                 self._ended(begun, late)
             elif type(request) is WriteRequest and request.level is Level.STRONG and request.fence is None:
@@ -376,6 +423,8 @@ class BatchRun:
             return
         self._results[index] = self._result(request, outcome)
         self._under_way -= 1
+        if self._sizes is not None:
+            self._bytes_under_way -= self._cost(request)
         self._left -= 1
         if self._behind and (behind := self._behind.get(request.key)):
             self._ready.appendleft(behind.popleft())
@@ -403,6 +452,7 @@ class BatchRun:
             raise key_problem(self._service.view, request, outcome)
         except Exception as error:
             problem = error if isinstance(error, Problem) else self._fault(request, error, is_read)
+            error.__traceback__ = None  # else this frame, and with it all results, would be part of a cycle
             untouched: Outcome = "none" if is_read else "not-applied"
             return {"key": request.key.decode(), **document(problem, untouched, self._request_id)}
 
@@ -420,11 +470,25 @@ class BatchRun:
             raise Problem("not-found", "The key has no value.", outcome="none")
         self._bytes_left -= len(record.value)
         if self._bytes_left < 0:
-            detail = f"The batch's values are larger than {ANSWER_BYTES_MAX:,} bytes together; get this one alone."
-            raise Problem("too-large", detail, outcome="none", limit=ANSWER_BYTES_MAX)
+            raise _response_too_large()
         told: Result = {"status": 200, "key": request.key.decode(), "version": version_text(record.origin)}
         told |= {"acks": outcome.acks, "content_type": record.content_type}
         return told | expiry_members(record, self._service.wall_ms()) | value_members(record.value)
+
+
+def _response_too_large() -> Problem:
+    detail = f"The batch's values are larger than {ANSWER_BYTES_MAX:,} bytes together; get this one alone."
+    return Problem("too-large", detail, outcome="none", limit=ANSWER_BYTES_MAX)
+
+
+async def reserved_run(visit: Visit, operations: Sequence[Sent], sent: int) -> BatchRun:
+    """Wait until the value budget has room for the operations, which contain about `sent` bytes. Raises Problem."""
+    names = (one.key if type(one) is WrittenOperation else name_of(one).key for one in operations)
+    keys = [key for name in names if type(name) is str and 0 < len(key := name.encode()) <= KEY_BYTES_MAX]
+    sizes, left_s = await visit.service.budget.reserve_batch(visit, keys, sent)
+    fits_at_once = sent + sum(map(sizes.__getitem__, keys)) <= BYTES_SIDE_BY_SIDE
+    choice = replace(visit.choice, timeout_s=left_s)
+    return BatchRun(visit.service, choice, visit.request_id, visit.caller, None if fits_at_once else sizes)
 
 
 # -- the route ---------------------------------------------------------------------------------------------------------
@@ -433,10 +497,10 @@ class BatchRun:
 async def post_batch(visit: Visit) -> Answer:
     """POST."""
     sessions.refuse(visit)
-    operations = parse_batch(await visit.read(BATCH_BYTES_MAX))
+    operations = parse_batch(await visit.read(BATCH_BODY_BYTES_MAX))
     choose_anew(visit)
     service, choice = visit.service, visit.choice
-    run = BatchRun(service, choice, visit.request_id, visit.caller)
+    run = await reserved_run(visit, operations, visit.body_bytes)
     visit.deeds = run.deeds(operations)
     visit.keys = chain(visit.keys, (key.encode() for one in operations if type(key := name_of(one).key) is str))
     results = await run.results(operations)

@@ -4,6 +4,7 @@ locks."""
 from __future__ import annotations
 
 import asyncio
+import io
 import json
 import math
 import re
@@ -21,8 +22,9 @@ from multidict import CIMultiDictProxy, istr
 from kvstore import checks
 from kvstore.cluster.locks.vote import VALUE_BYTES_MAX, Proposal
 from kvstore.http.answers import CONTINUE, Problem, overloaded
+from kvstore.http.json_outline import outline_of
 from kvstore.http.parameters import duration_ms
-from kvstore.limits import DEFAULT_CONTENT_TYPE
+from kvstore.limits import BATCH_BYTES_MAX, DEFAULT_CONTENT_TYPE
 
 SMALL_BYTES = 64 << 10
 """No more than this costs hardly more than none."""
@@ -44,6 +46,7 @@ class Bodies:
 
     async def read(self, request: BaseRequest, limit: int) -> bytes:
         """The whole body, of at most `limit` bytes. Raises Problem too-large, slow-body, overloaded, bad-request."""
+        limit = min(limit, max(self._bytes_max, BATCH_BYTES_MAX))  # a retry would never find room for more
         if request.content.is_eof() and hdrs.EXPECT not in request.headers:
             body = request.content.read_nowait()
             self.take(body, limit)
@@ -64,7 +67,7 @@ class Bodies:
         declared = request.content_length
         if declared is not None and declared > limit:
             raise _too_large(limit)
-        expected = limit if declared is None else declared
+        expected = min(limit, BATCH_BYTES_MAX) if declared is None else declared
         self._require_room(expected, is_large=expected > SMALL_BYTES)
         self.bytes_to_come += expected
         try:
@@ -86,7 +89,7 @@ class Bodies:
         return body
 
     async def _collect(self, request: BaseRequest, limit: int) -> bytes:
-        pieces: list[bytes] = []
+        body = io.BytesIO()  # joining pieces would need the memory twice
         size = 0
         try:
             while piece := await request.content.readany():
@@ -95,11 +98,11 @@ class Bodies:
                     raise _too_large(limit)
                 self._require_room(len(piece), is_large=False)
                 self.bytes_in_flight += len(piece)
-                pieces.append(piece)
+                body.write(piece)
         except BaseException:
-            self.bytes_in_flight -= sum(map(len, pieces))
+            self.bytes_in_flight -= body.tell()
             raise
-        return b"".join(pieces)
+        return body.getvalue()
 
     def _require_room(self, count: int, is_large: bool) -> None:
         together = self.bytes_in_flight + count
@@ -202,7 +205,7 @@ def decode_json(body: bytes | msgspec.Raw, kind: type[T]) -> T:
     except msgspec.ValidationError as fault:
         raise _bad(str(fault)) from None
     except (msgspec.DecodeError, UnicodeDecodeError) as fault:
-        raise _bad(_why_malformed(bytes(body), str(fault))) from None
+        raise _bad(_why_malformed(bytes(body), str(fault)) if len(body) <= BATCH_BYTES_MAX else str(fault)) from None
     except RecursionError:
         raise _bad("it is nested too deeply") from None
 
@@ -222,9 +225,10 @@ def refuse_ambiguity(body: bytes) -> None:
 
 
 def decode_strictly(body: bytes, kind: type[T]) -> T:
-    """Both of these, for a small body."""
+    """Decode the body, and refuse it if a field occurs twice. Raises Problem bad-json or too-large."""
+    outline = outline_of(body)
     said = decode_json(body, kind)
-    refuse_ambiguity(body)
+    refuse_ambiguity(outline)
     return said
 
 

@@ -25,12 +25,14 @@ from kvstore.access.attempts import Attempts
 from kvstore.access.audit import AuditLog
 from kvstore.access.keyring import ANYBODY, NOBODY
 from kvstore.access.tokens import without_secrets
+from kvstore.cluster.byte_pool import Reservation
 from kvstore.cluster.locks.locks import ClusterLocks
 from kvstore.cluster.pressure.admission import FEW, Admission
 from kvstore.cluster.tasks import Tasks, safely
 from kvstore.errors import KvstoreError
 from kvstore.http.access import Access, Need, ReadTokensFirst, WrongToken
 from kvstore.http.answers import (
+    LARGE_BODY_BYTES,
     Answer,
     Head,
     Problem,
@@ -47,6 +49,7 @@ from kvstore.http.bodies import Bodies
 from kvstore.http.guard import Guard, in_origin_form, problem_of_noise, request_line
 from kvstore.http.overload import Overload, TooMuch
 from kvstore.http.parameters import Choice, Parameters, timeout_named
+from kvstore.http.value_budget import ValueBudget, release_when_sent
 from kvstore.logs import escape_key
 from kvstore.metrics import VERSION, Metrics
 from kvstore.paths import BATCH, LISTING, TOKENS
@@ -90,6 +93,7 @@ class Service:
     """None: authentication is off."""
     audit: AuditLog | None
     tasks: Tasks
+    budget: ValueBudget
 
 
 @dataclass(slots=True)
@@ -417,7 +421,7 @@ class Visit:
     """One request while it is under way, and among those of its kind: from when all of it is here, for a slow client is
     nobody's load."""
 
-    __slots__ = ("_began_s", "_dispatcher", "_on_answer", "admission", "body", "body_bytes", "caller",
+    __slots__ = ("_began_s", "_dispatcher", "_on_answer", "_reservation", "admission", "body", "body_bytes", "caller",
                  "choice", "client", "deeds", "has_read_tokens", "has_waited", "head", "keys", "level", "name",
                  "over_s", "parsed", "query", "request_id", "route", "session", "started_s")  # fmt: skip
 
@@ -444,6 +448,7 @@ class Visit:
         self.keys: Iterable[bytes] = ()
         """For its story: those that it works on beside what its head names. Read once it is over, if at all."""
         self._on_answer: Callable[[Answer], None] | None = on_answer
+        self._reservation: Reservation | None = None
         self.route: Route | None = None
         """Once it was let in."""
         self.admission: Admission | None = None
@@ -518,6 +523,14 @@ class Visit:
             self._began_s = self._dispatcher.clock()
             self.admission.begin()
 
+    def hold(self, reservation: Reservation | None) -> None:
+        """Keep this part of the value budget until the request ends, and release the part that it held before."""
+        if self._reservation is not None:
+            self._reservation.release()
+        self._reservation = reservation
+        if reservation is not None and self._on_answer is None:
+            reservation.release()
+
     def respond(self, make: Callable[..., Answer], *arguments: object) -> None:
         """What came of it: a function that makes the answer, or raises Problem, and its arguments."""
         try:
@@ -526,12 +539,16 @@ class Visit:
             answer = self.failed(fault)
         self.tell(answer)
 
-    def follow(self, work: Awaitable[Answer]) -> None:
-        """Answers with what that gives or raises: for who has no task, and needs one after all."""
+    def follow(self, work: Awaitable[Answer | None]) -> None:
+        """Answers with what that gives or raises: for who has no task, and needs one after all.
+
+        Work that returns None sends the response itself.
+        """
 
         async def answer() -> None:
             try:
-                self.tell(await work)
+                if (result := await work) is not None:
+                    self.tell(result)
             except Exception as fault:
                 self.tell(self.failed(fault))
 
@@ -549,6 +566,11 @@ class Visit:
         if self._on_answer is None:
             return
         self._on_answer = None
+        if self._reservation is not None:
+            if answer is not None and len(answer.body) > LARGE_BODY_BYTES and self.client.transport is not None:
+                release_when_sent(self._reservation, cast(asyncio.WriteTransport, self.client.transport))
+            else:
+                self._reservation.release()
         if self._began_s is not None and self.admission is not None:
             took_s = self._dispatcher.clock() - self._began_s
             has_run = answer is not None and not self.has_waited
@@ -561,6 +583,7 @@ class Visit:
         head = self.head
         if isinstance(fault, KvstoreError):
             problem = Problem.of(fault)
+            fault.__traceback__ = None  # its frames hold the request's values, in a cycle that gc would free much later
         elif isinstance(fault, web.RequestPayloadError):  # chunks that are none, or a body that ended early
             problem = Problem("bad-request", "The request's body can't be read.", close=True)
         else:

@@ -106,7 +106,8 @@ async def transact(
     repeats.refuse_weak_auto(visit)
     choice = visit.choice = visit.choice.strengthened(visit.service.view.topology.majority)
     once = None if fingerprints is None else repeats.once_of(visit, fingerprints)
-    request = TransactionRequest(edits, choice.writes_needed, choice.timeout_s, once)
+    too_large, left_s = await visit.service.budget.reserve_transaction(visit, edits, once)
+    request = TransactionRequest(edits, choice.writes_needed, left_s, once, refusal=too_large)
     visit.keys = chain((key for key, _ in edits), request.registers)
     outcome = await visit.service.backend.transact(request)
     if isinstance(outcome, NameReused):

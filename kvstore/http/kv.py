@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from kvstore.access.rights import Right
 from kvstore.cluster.levels import Level
 from kvstore.cluster.protocol.edits import Set
+from kvstore.cluster.replica.replica import SCAN_VALUE_BYTES_MAX
 from kvstore.cluster.requests import (
     Condition,
     Conflict,
@@ -102,7 +103,7 @@ class KeyValue:
 
     def __init__(self, service: Service) -> None:
         self._service, self._backend, self._view = service, service.backend, service.view
-        self._value_bytes_max = service.value_bytes_max
+        self._value_bytes_max, self._budget = service.value_bytes_max, service.budget
 
     async def get(self, visit: Visit) -> None:
         """GET and HEAD."""
@@ -119,6 +120,16 @@ class KeyValue:
             visit.parsed[at] = found
         condition, fence = found
         wanted = ReadRequest(visit.name, choice.level, choice.reads_needed, choice.timeout_s, fence, choice.at_least)
+        if self._budget.try_reserve(visit, visit.name):
+            self._begin_read(visit, wanted, condition)
+        else:
+            visit.follow(self._read_in_turn(visit, wanted, condition))
+
+    async def _read_in_turn(self, visit: Visit, wanted: ReadRequest, condition: Preconditions | None) -> None:
+        left_s = await self._budget.reserve_key(visit, wanted.key)
+        self._begin_read(visit, replace(wanted, timeout_s=left_s), condition)
+
+    def _begin_read(self, visit: Visit, wanted: ReadRequest, condition: Preconditions | None) -> None:
         self._backend.begin_read(wanted, lambda outcome: visit.respond(self._told, visit, wanted, condition, outcome))
 
     async def put(self, visit: Visit) -> None:
@@ -173,7 +184,16 @@ class KeyValue:
         wanted = WriteRequest(
             visit.name, value, content_type, level, needed, timeout_s, condition, choice.ttl_ms, fence, turn or 0
         )
+        if self._budget.try_reserve(visit, visit.name, len(value or b"")):
+            self._begin_write(visit, wanted, narrower)
+        else:
+            visit.follow(self._write_in_turn(visit, wanted, narrower))
 
+    async def _write_in_turn(self, visit: Visit, wanted: WriteRequest, narrower: Preconditions | None) -> None:
+        left_s = await self._budget.reserve_key(visit, wanted.key, len(wanted.value or b""))
+        self._begin_write(visit, replace(wanted, timeout_s=left_s), narrower)
+
+    def _begin_write(self, visit: Visit, wanted: WriteRequest, narrower: Preconditions | None) -> None:
         def ended(outcome: WriteOutcome) -> None:  # a function that names itself would be garbage that only gc finds
             if narrower is None or (found := narrowed(narrower, outcome)) is None:
                 visit.respond(self._written, visit, wanted, outcome)
@@ -287,11 +307,14 @@ async def readable_page(visit: Visit, after: bytes, limit: int) -> tuple[Page[Sc
     """Of the keys below the request's prefix that its caller may read; and the receipt. Raises Problem."""
     sessions.refuse(visit)
     service, choice = visit.service, visit.choice
-    level, needed, told = choice.level, choice.reads_needed, ""
+    level, needed, told, timeout_s = choice.level, choice.reads_needed, "", choice.timeout_s
+    if choice.values:
+        page_bytes = min(limit * service.value_bytes_max, SCAN_VALUE_BYTES_MAX + service.value_bytes_max)
+        timeout_s = await service.budget.reserve(visit, page_bytes)
 
     async def fetch(prefix: bytes, limit: int) -> Page[ScanEntry]:
         nonlocal told
-        wanted = ListRequest(prefix, after or None, limit, choice.values, level, needed, choice.timeout_s)
+        wanted = ListRequest(prefix, after or None, limit, choice.values, level, needed, timeout_s)
         outcome = await service.backend.list(wanted)
         if not isinstance(outcome, Listed):
             raise key_problem(service.view, wanted, outcome)

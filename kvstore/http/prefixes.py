@@ -10,15 +10,18 @@ import asyncio
 from collections.abc import AsyncIterator
 
 from kvstore.checks import bad
+from kvstore.cluster.byte_pool import in_chunks
 from kvstore.errors import Outcome
 from kvstore.http.answers import Answer, Problem, json_answer, receipt_of_batch
-from kvstore.http.batch import BatchRun, WrittenOperation
+from kvstore.http.batch import WrittenOperation, reserved_run
 from kvstore.http.conditions import refuse_conditions
 from kvstore.http.dispatch import Visit
 from kvstore.http.kv import readable_page
 from kvstore.limits import LIST_LIMIT_MAX
 
 TIME_SHARE = 0.5
+DELETED_BYTES_MAX = 64 << 20
+"""The bytes of values that a delete takes from one page. Replicas load each of them, which takes time."""
 
 
 async def count(visit: Visit) -> Answer:
@@ -35,9 +38,9 @@ async def delete(visit: Visit) -> Answer:
     await visit.read(0)
     walk, deleted = _Walk(visit), 0
     try:
-        async for keys in walk.pages():
-            run = BatchRun(visit.service, visit.choice, visit.request_id, visit.caller)
-            results = await run.results([WrittenOperation("delete", key) for key in keys])
+        async for keys in walk.pages(None if visit.choice.limit else DELETED_BYTES_MAX):
+            operations = [WrittenOperation("delete", key) for key in keys]
+            results = await (await reserved_run(visit, operations, 0)).results(operations)
             failures = [result for result in results if result["status"] != 200]
             deleted += len(results) - len(failures)
             visit.deeds = [{"deleted": deleted}]
@@ -58,12 +61,16 @@ class _Walk:
         self._visit = visit
         self._after: bytes | None = visit.choice.after.encode()
 
-    async def pages(self) -> AsyncIterator[list[str]]:
+    async def pages(self, bytes_max: int | None = None) -> AsyncIterator[list[str]]:
         visit, choice, now_s = self._visit, self._visit.choice, asyncio.get_running_loop().time
         while self._after is not None:
             visit.confirm_caller()
             (entries, self._after), _ = await readable_page(visit, self._after, choice.limit or LIST_LIMIT_MAX)
-            yield [key.decode() for key, _ in entries]
+            keys = [key for key, _ in entries]
+            if keys and bytes_max is not None:
+                keys = next(in_chunks(keys, {key: entry.size for key, entry in entries}, bytes_max))
+                self._after = self._after if len(keys) == len(entries) else keys[-1]
+            yield [key.decode() for key in keys]
             if choice.limit or now_s() > visit.started_s + TIME_SHARE * choice.timeout_s:
                 break
             visit.has_waited = True  # what it takes is no sign of overload

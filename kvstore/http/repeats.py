@@ -33,7 +33,7 @@ from kvstore.http.conditions import IDEMPOTENCY_KEY, IF_ABSENT
 from kvstore.http.dispatch import Visit
 from kvstore.idempotency import legacy
 from kvstore.idempotency.fingerprints import Fingerprints, Match, of_http_request
-from kvstore.paths import LISTING, RANDOM_KEY
+from kvstore.paths import BATCH, LISTING, RANDOM_KEY
 
 ASK_AGAIN = "It may be applied, now or later: send the same again, with the same Idempotency-Key, to find out."
 KEPT = " This answer is kept for its idempotency key: to have the request run again, give it another."
@@ -101,6 +101,8 @@ def remembered(serve: Serve, body_bytes_max: int) -> Serve:
         visit.body = await visit.read(body_bytes_max)
         refuse_weak_auto(visit)
         memory = _Memory(visit, _fingerprints_of(visit, visit.body))
+        if visit.head.raw_path.startswith(BATCH):  # only a batch records a large response, which a retry loads
+            await visit.service.budget.reserve_key(visit, memory.key)
         return await memory.claim() or await memory.keep(serve)
 
     return serve_once
@@ -120,8 +122,8 @@ class _Memory:
 
     def __init__(self, visit: Visit, request: Fingerprints) -> None:
         self._visit, self._request, self._backend = visit, request, visit.service.backend
-        self._key = REGISTER + b"answer/" + blake2b(once_of(visit).name, digest_size=16).hexdigest().encode()
-        visit.keys = (self._key,)
+        self.key = REGISTER + b"answer/" + blake2b(once_of(visit).name, digest_size=16).hexdigest().encode()
+        visit.keys = (self.key,)
         run = secrets.token_bytes(8) + b"".join(self._slots("self"))
         self._running = _Note(request.legacy, run, versioned_fingerprint=request.versioned)
         self._terms = Level.STRONG, visit.service.view.topology.majority, visit.choice.timeout_s
@@ -199,7 +201,7 @@ class _Memory:
 
     async def _read(self) -> tuple[_Note | None, requests.Condition | None]:
         """The note, and the condition that it is still so; no condition where it can't be read."""
-        found = await outcome_of(self._backend.begin_read, requests.ReadRequest(self._key, *self._terms))
+        found = await outcome_of(self._backend.begin_read, requests.ReadRequest(self.key, *self._terms))
         if not isinstance(found, requests.Found):
             return None, None
         if found.record is None or found.record.value is None:
@@ -209,5 +211,5 @@ class _Memory:
 
     async def _write(self, note: _Note | None, condition: requests.Condition) -> Any:
         value, kind = (None, "") if note is None else (msgpack.encode(note), DECISION_TYPE)
-        write = requests.WriteRequest(self._key, value, kind, *self._terms, condition, VERDICT_KEPT_MS)
+        write = requests.WriteRequest(self.key, value, kind, *self._terms, condition, VERDICT_KEPT_MS)
         return await outcome_of(self._backend.begin_write, write)

@@ -40,7 +40,8 @@ async def list_compared(visit: Visit) -> Answer:
 
 async def show_values(visit: Visit) -> Answer:
     """GET /v1/replicas/values. The key is a parameter, for browsers can't send `..` in a path."""
-    return json_answer(_key(await _copies(visit).of_key(visit.choice.key, visit.choice.timeout_s)))
+    copies, left_s = _copies(visit), await visit.service.budget.reserve_key(visit, visit.choice.key)
+    return json_answer(_key(await copies.of_key(visit.choice.key, left_s)))
 
 
 def _copies(visit: Visit) -> Copies:

@@ -20,7 +20,7 @@ from kvstore.http.reference import Reference
 from kvstore.http.repeats import remembered
 from kvstore.http.txn import post_txn
 from kvstore.http.watch import Streams
-from kvstore.limits import BATCH_BYTES_MAX
+from kvstore.limits import BATCH_BODY_BYTES_MAX
 from kvstore.paths import (
     ABORT,
     APPEND,
@@ -80,7 +80,7 @@ def routes(service: Service, streams: Streams) -> Routes:
         return Route(serve, ADMIN, NODE, nothing, check=unencoded)
 
     list_held = counted(metrics, "list", locks.LOCKS.list_held)
-    batch, delete_all = remembered(post_batch, BATCH_BYTES_MAX), remembered(prefixes.delete, 0)
+    batch, delete_all = remembered(post_batch, BATCH_BODY_BYTES_MAX), remembered(prefixes.delete, 0)
     table = Routes(
         named={
             KEYS: {

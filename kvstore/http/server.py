@@ -32,6 +32,7 @@ from kvstore.http.overload import Overload
 from kvstore.http.parameters import parameter_set
 from kvstore.http.routes import routes
 from kvstore.http.slow import Stories
+from kvstore.http.value_budget import ValueBudget
 from kvstore.http.watch import WATCHERS_MAX, Streams
 from kvstore.metrics import Metrics
 
@@ -128,6 +129,7 @@ class HttpServer:
             access,
             audit,
             self._tasks,
+            ValueBudget(backend, value_bytes_max),
         )
         own_hosts = [config.http.host, *(member.host for member in config.members)]
         guard = Guard(own_hosts, config.allowed_hosts, self._member_hosts, scheme)

@@ -21,7 +21,8 @@ from kvstore.http.conditions import IF_ABSENT, IF_EXISTS, parse_if_match, refuse
 from kvstore.http.dispatch import Visit
 from kvstore.http.edits import Members, header_lines, members_of, transact
 from kvstore.http.parameters import parse_ttl
-from kvstore.limits import BATCH_BYTES_MAX, DEFAULT_CONTENT_TYPE
+from kvstore.limits import BATCH_BODY_BYTES_MAX, DEFAULT_CONTENT_TYPE
+from kvstore.size_limits import bytes_sent, check_sent
 
 _VALUE = ("value", "value_base64", "content_type", "ttl")
 _FIELDS = {
@@ -100,21 +101,28 @@ async def post_txn(visit: Visit) -> Answer:
     """POST."""
     checks.require_strong("transaction", visit.choice.level, "written")
     refuse_conditions(visit.head.headers)
-    said = decode_strictly(await visit.read(BATCH_BYTES_MAX), _Body)
+    edits, places = _parse(visit, await visit.read(BATCH_BODY_BYTES_MAX))
+    results, ended = await transact(visit, edits, verdicts.fingerprints_of_transaction(visit, edits), places)
+    told = [members_of(*one, result) for one, result in zip(edits, results, strict=True) if one[1].action is not None]
+    return json_answer({"results": told}, headers=header_lines(visit, ended))
+
+
+def _parse(visit: Visit, body: bytes) -> tuple[list[tuple[bytes, Edit]], list[Members]]:
+    """Return the checked edits and the position of each. Nothing keeps the parsed body, which has the values again."""
+    said = decode_strictly(body, _Body)
     written: list[_Comparison | _Operation] = [*said.compare, *said.operations]
     checks.operations(len(written))
     places: list[Members] = [{"compare": place, "key": one.key} for place, one in enumerate(said.compare)]
     places += [{"operation": place, "key": one.key} for place, one in enumerate(said.operations)]
     edits = [_edit(visit, one, place) for one, place in zip(written, places, strict=True)]
     checks.transaction(edits)
-    visit.deeds = ({"method": one.op.upper(), "right": _rights(one.op)[0], "key": one.key} for one in written)
+    check_sent(bytes_sent(edit for _, edit in edits))
+    visit.deeds = [{"method": one.op.upper(), "right": _rights(one.op)[0], "key": one.key} for one in written]
     if (access := visit.service.access) is not None:
         for one, (key, edit) in zip(written, edits, strict=True):
             for right in _rights(one.op):
                 access.demand(visit.caller, right, key, edit.fence)
-    results, ended = await transact(visit, edits, verdicts.fingerprints_of_transaction(visit, edits), places)
-    told = [members_of(*edit, result) for edit, result in zip(edits, results, strict=True)]
-    return json_answer({"results": told[len(said.compare) :]}, headers=header_lines(visit, ended))
+    return edits, places
 
 
 def _edit(visit: Visit, written: _Comparison | _Operation, place: Members) -> tuple[bytes, Edit]:

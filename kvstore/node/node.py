@@ -12,7 +12,7 @@ import gc
 import os
 import signal
 import sys
-from collections.abc import Callable, Coroutine, Mapping, Sequence
+from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
 from pathlib import Path
 from random import SystemRandom
 from typing import Any
@@ -21,6 +21,7 @@ import structlog
 
 from kvstore.cluster.clock import TEST_CLOCK, BentClock, Clock, SystemClock
 from kvstore.cluster.coordination.reading.copies import Copies
+from kvstore.cluster.coordination.reading.sizes import Entries
 from kvstore.cluster.link.connections import FOUNDER_RETRY_S_MAX
 from kvstore.cluster.link.frames import Home
 from kvstore.cluster.link.transport import PeerTransport
@@ -53,6 +54,7 @@ from kvstore.http.server import HttpServer, allow_files
 from kvstore.http.slow import Stories
 from kvstore.logs import configure
 from kvstore.metrics import Metrics
+from kvstore.node.allocator import return_large_blocks
 from kvstore.node.birthplace import born_at
 from kvstore.node.encryption import start_tls
 from kvstore.node.measures import Measures, register_health, register_tls
@@ -319,6 +321,14 @@ class Node:
             return self._unavailable(request.needed)
         return await self._cluster.transactions.carry_out(request)
 
+    def known_size(self, key: bytes) -> int | None:
+        """See Backend."""
+        return self._cluster.sizes.known(key) if self.standing.is_serving else 0
+
+    async def look_up_sizes(self, keys: Collection[bytes], timeout_s: float, *, quorum: bool) -> Entries:
+        """See Backend."""
+        return await self._cluster.sizes.look_up(keys, timeout_s, quorum=quorum) if self.standing.is_serving else {}
+
     def write_above(self, version: int) -> None:
         """See Backend."""
         ballots = self._cluster.ballots
@@ -435,6 +445,7 @@ def run(config: NodeConfig) -> int:
     # every 700 objects is for nothing.
     gc.freeze()
     gc.set_threshold(GC_OBJECTS)
+    return_large_blocks()
     _wake_politely()
     allow_files(config.connections_max)
     try:

@@ -161,7 +161,7 @@ class NodeConfig:
     connections_max: int = _setting("COUNT", "16384", "HTTP connections open at once", whole_number(1, 1_000_000))
     requests_in_flight_max: int = _setting("COUNT", "4096", "requests worked on at once; more are told to come back",
                                            whole_number(1, 1_000_000))
-    body_bytes_in_flight_max: int = _setting("BYTES", "256MiB", "request bodies in memory at once",
+    body_bytes_in_flight_max: int = _setting("BYTES", "128MiB", "request bodies in memory at once",
                                              size(VALUE_BYTES_MAX_MAX, 1 << 40))
     """The next is told to come back."""
     disk_reserve_bytes: int = _setting("BYTES", "64MiB", "room that is left on the disk when writes are refused",

@@ -147,6 +147,16 @@ class SqliteEngine:
         rest = [key for key in keys if key not in found]
         return found | await reader.load(rest) if rest else found
 
+    async def describe(self, keys: Sequence[bytes]) -> list[ScanEntry]:
+        """See Engine."""
+        reader, entries, rest = self._usable_reader(), [], []
+        for key in keys:
+            if (state := self._journal.get(key)) is None:
+                rest.append(key)
+            elif state.record is not None:
+                entries.append(ScanEntry.of(key, state.record, values=False))
+        return entries + await reader.describe(rest)
+
     async def fold(self) -> None:
         """Writes the rows of all that is journalled by now, for those who look at the table. Raises like write()."""
         await self._fold(self._write_rows)

@@ -38,6 +38,7 @@ CACHE_SHARES = (1 / 2, 7 / 16, 1 / 16)
 """Of loads, scans and sweeps: a sweep comes by each page once, and has to forget what it read."""
 
 _SELECTS = {size: schema.select_records(size) for size in KEYS_PER_LOAD}
+_SELECT_HEADERS = {size: schema.select_headers(size) for size in KEYS_PER_LOAD}
 
 
 class Reader:
@@ -98,6 +99,23 @@ class Reader:
         if rows[0][0] != key:
             return Damaged(f"the record of key {shown(key)} bears the key {shown(rows[0][0])}: it has changed on disk")
         return state_of(rows[0])
+
+    async def describe(self, keys: list[bytes]) -> list[ScanEntry]:
+        """See Engine.describe."""
+        entries = []
+        for start in range(0, len(keys), KEYS_PER_LOAD[-1]):
+            some = keys[start : start + KEYS_PER_LOAD[-1]]
+            size = next(size for size in KEYS_PER_LOAD if size >= len(some))
+            try:
+                rows = await self._loads.fetch(_SELECT_HEADERS[size], some + some[-1:] * (size - len(some)))
+            except sqlite3.Error as error:
+                raise StorageError(f"reading the sizes of {len(some)} values failed: {error}") from error
+            entries += [
+                ScanEntry(row[0], state.record, row[SIZE] or 0, row[SIZE] is None)
+                for row in rows
+                if isinstance(state := state_of(row), ReplicaState) and state.record is not None
+            ]
+        return entries
 
     async def scan(
         self, prefix: bytes, after: bytes | None, limit: int, values: bool, value_bytes_max: int

@@ -229,6 +229,11 @@ def select_records(keys: int) -> str:
     return f"SELECT {_HEADER}, value FROM records WHERE key IN ({', '.join('?' * keys)})"
 
 
+def select_headers(keys: int) -> str:
+    """Like select_records, but it does not read the values."""
+    return f"SELECT {_HEADER} FROM records WHERE key IN ({', '.join('?' * keys)})"
+
+
 def scan_records(values: bool, bounded: bool) -> str:
     """The rows from a key on, in byte order, up to a bound or to the end; parameters: from, (bound,) limit."""
     columns = _HEADER + (", value" if values else "")

@@ -171,6 +171,13 @@ class MemoryEngine:
             for key in keys
         }
 
+    async def describe(self, keys: Sequence[bytes]) -> list[ScanEntry]:
+        """See Engine."""
+        self._refuse_if_unusable()
+        records = {key: self.folder.states.get(key, _NEVER_HEARD_OF).record for key in keys}
+        damaged = self.folder.damaged
+        return [ScanEntry.of(key, one, values=False) for key, one in records.items() if one and key not in damaged]
+
     async def scan(
         self, prefix: bytes, after: bytes | None, limit: int, values: bool, value_bytes_max: int
     ) -> ScanPage:

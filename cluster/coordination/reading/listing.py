@@ -19,6 +19,7 @@ from collections.abc import Awaitable, Callable
 
 from msgspec.structs import replace
 
+from kvstore.cluster.byte_pool import in_chunks
 from kvstore.cluster.coordination.drive import PATIENCE_S, Context
 from kvstore.cluster.coordination.expiry import is_doubtful, is_expired
 from kvstore.cluster.levels import Level, fitted
@@ -44,7 +45,8 @@ BEHIND_INTERNAL = b"\0\xff"
 """Keys are UTF-8: no key that begins with NUL comes behind this one, and every other does."""
 SCAN_SLACK = 16
 """Asked for beyond the page's limit, so that a few tombstones don't cost another round."""
-STRONG_READS_AT_ONCE = 32
+STRONG_READS_AT_ONCE, STRONG_READ_BYTES_MAX = 32, 4 << 20
+"""A strong read fetches the value, even for a listing that does not show it."""
 
 Read = Callable[[ReadRequest], Awaitable[ReadOutcome]]
 Pages = dict[int, Scanned]
@@ -172,8 +174,8 @@ class Listing:
                 doubtful.append(key)
             else:
                 chosen[key] = entry
-        for start in range(0, len(doubtful), STRONG_READS_AT_ONCE):
-            some = doubtful[start : start + STRONG_READS_AT_ONCE]
+        sizes = {key: max(entries[key].size for entries in held.values() if key in entries) for key in doubtful}
+        for some in in_chunks(doubtful, sizes, STRONG_READ_BYTES_MAX, STRONG_READS_AT_ONCE):
             outcomes = await asyncio.gather(*(self._read_one(key, request, deadline_s) for key in some))
             for key, outcome in zip(some, outcomes, strict=True):
                 if not isinstance(outcome, Found):

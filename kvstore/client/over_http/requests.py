@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import secrets
+from base64 import b64encode
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
@@ -21,6 +22,9 @@ from kvstore.limits import DEFAULT_CONTENT_TYPE
 from kvstore.paths import value_members
 
 JSON = {"Content-Type": "application/json"}
+_CONTROL_BYTES = bytes(set(range(32)) - set(b"\b\t\n\f\r"))
+"""JSON writes each of these as six bytes."""
+_SHORT_VALUE_BYTES = 1_024
 _ROUTES = {
     Get: ("GET", paths.KEYS),
     Put: ("PUT", paths.KEYS),
@@ -94,7 +98,7 @@ def operation_json(operation: Step) -> dict[str, Any]:
     if not isinstance(operation, Get | Delete) and operation.ttl is not None:
         told["ttl"] = duration_text(operation.ttl)
     if isinstance(operation, Put | Append | GetSet):
-        told |= value_members(bytes_of(operation.value))
+        told |= _shortest_members(bytes_of(operation.value))
         if operation.content_type is not None:
             told["content_type"] = operation.content_type
     if not isinstance(operation, Get):
@@ -105,6 +109,15 @@ def operation_json(operation: Step) -> dict[str, Any]:
     if isinstance(operation.fence, Fence):
         told["fence"] = fence_text(operation.fence)
     return told
+
+
+def _shortest_members(value: bytes) -> dict[str, str]:
+    """Encode a value for JSON. Text with many control characters, such as zero bytes, is shorter in base64."""
+    if len(value) > _SHORT_VALUE_BYTES:
+        escape_bytes = 5 * (len(value) - len(value.translate(None, _CONTROL_BYTES)))
+        if escape_bytes > len(value) // 3:
+            return {"value_base64": b64encode(value).decode()}
+    return value_members(value)
 
 
 def _particulars(step: Step) -> dict[str, int | str]:
@@ -121,7 +134,7 @@ def _particulars(step: Step) -> dict[str, int | str]:
 
 def _comparison_json(comparison: Compare) -> dict[str, Any]:
     if comparison.value is not None:
-        return {"key": comparison.key, **value_members(bytes_of(comparison.value))}
+        return {"key": comparison.key, **_shortest_members(bytes_of(comparison.value))}
     return {
         "key": comparison.key,
         **({"exists": True} if comparison.version == "*" else {"version": comparison.version}),

@@ -7,7 +7,7 @@ tombstones. For outcomes that a store in memory never has, a test puts one in `n
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from functools import cache, partial
 from typing import Any
 
@@ -191,6 +191,12 @@ class HonestBackend:
     async def watch(self, prefix: bytes, after: str, watcher: Watcher, timeout_s: float) -> Watch:
         """Streams are tested with real nodes."""
         raise Blind("a stand-in keeps no log")
+
+    def known_size(self, key: bytes) -> int | None:
+        return len(self.records[key].value or b"") if key in self.records else 0
+
+    async def look_up_sizes(self, keys: Iterable[bytes], timeout_s: float, *, quorum: bool) -> dict[bytes, ScanEntry]:
+        return {key: ScanEntry.of(key, self.records[key], values=False) for key in keys if key in self.records}
 
     async def versions(self, key: bytes, timeout_s: float) -> Mapping[str, int | Unreachable | None]:
         record = self.records.get(key)

@@ -1,0 +1,76 @@
+"""The size limits of batches and transactions. A cluster, a file and etcd share these checks.
+
+All of them count the bytes of values, whatever encoding carries them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+
+from kvstore import limits
+from kvstore.cluster.protocol.edits import Append, Edit, Failed, Get, Set, Unsuitable
+from kvstore.errors import TooLarge
+
+_EXCEEDED = {
+    "stored": (
+        limits.TRANSACTION_STORED_BYTES_MAX,
+        "The keys of this transaction hold more than {:,} bytes of values together; nothing was written. "
+        "Split it into transactions with fewer keys.",
+    ),
+    "read": (
+        limits.BATCH_BYTES_MAX,
+        "This transaction would return more than {:,} bytes of values; nothing was written. Read fewer values at once.",
+    ),
+    "appended": (
+        limits.TRANSACTION_APPENDED_BYTES_MAX,
+        "Each append copies its whole value, and those of this transaction would copy more than {:,} bytes; nothing "
+        "was written. Combine the appends to each key into one.",
+    ),
+}
+
+
+def check_sent(size: int) -> None:
+    """Raise TooLarge if the values that a batch or a transaction contains have too many bytes together."""
+    if size > (limit := limits.BATCH_BYTES_MAX):
+        detail = f"A batch or a transaction has {limit:,} bytes of values at most, not {size:,}; nothing was done."
+        raise TooLarge(detail, limit=limit)
+
+
+def bytes_sent(edits: Iterable[Edit]) -> int:
+    """Return the size of the values that these edits write, append or compare with."""
+    return sum(len(getattr(edit.action, "value", None) or b"") + len(edit.equals or b"") for edit in edits)
+
+
+def check_transaction(edits: Iterable[tuple[bytes, Edit]], stored_size: Callable[[bytes], int]) -> Failed | int:
+    """Return the first edit that exceeds a limit, or else the bytes of values that the transaction returns.
+
+    stored_size(key) is the size of the key's current value. It is not called again once a limit is exceeded.
+    """
+    sizes: dict[bytes, int] = {}
+    used = dict.fromkeys(_EXCEEDED, 0)
+    for place, (key, edit) in enumerate(edits):
+        if key not in sizes:
+            sizes[key] = stored_size(key)
+            used["stored"] += sizes[key]
+        match edit.action:
+            case Get():
+                used["read"] += sizes[key]
+            case Set(value, tells_old=tells_old):
+                used["read"] += sizes[key] if tells_old else 0
+                sizes[key] = len(value or b"")
+            case Append(more, _, bytes_max):
+                sizes[key] = min(sizes[key] + len(more), bytes_max)
+                used["appended"] += sizes[key]
+        for name, (limit, _) in _EXCEEDED.items():
+            if used[name] > limit:
+                return Failed(place, Unsuitable("too-large", None, name))
+    return used["read"]
+
+
+def too_large(edit: Edit, why: Unsuitable) -> TooLarge:
+    """Describe a too-large failure. Where check_transaction found it, `why.number` is the name of the limit."""
+    if why.number is None and isinstance(edit.action, Append):
+        limit, detail = edit.action.bytes_max, "The value would have more than {:,} bytes; nothing was written."
+    else:
+        limit, detail = _EXCEEDED.get(why.number or "read", _EXCEEDED["read"])
+    return TooLarge(detail.format(limit), limit=limit)
