@@ -12,6 +12,7 @@ from __future__ import annotations
 from typing import Annotated
 
 import msgspec
+from msgspec.structs import replace
 
 from kvstore.storage.ballot import NONE, Ballot
 from kvstore.storage.fences import Fences, joined
@@ -20,6 +21,18 @@ Number = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
 """What fits a column of the database."""
 INTENT_TYPE = "\0intent"
 """The content type, which no application can give, of a key that a transaction holds: cluster/protocol/intents.py."""
+
+
+class Lineage(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The earlier writes that an edited value derives from.
+
+    An edit has a newer origin than a weak write that it never saw. These two numbers let that weak write be recognised
+    as still unapplied (Merge, in cluster/protocol/changes.py). Releases before this field drop it, which only makes
+    the record supersede more weak writes.
+    """
+
+    value_origin: Ballot
+    root_origin: Ballot
 
 
 class Record(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -40,31 +53,45 @@ class Record(msgspec.Struct, frozen=True, array_like=True, gc=False):
     fences: dict[str, Number] | None = None
     """Highest fence seen, per lock name; None is no fence. They are the key's, not the write's: whatever it holds, they
     only grow, and outlive it."""
+    lineage: Lineage | None = None
+    """None for a write that did not depend on the record before it."""
+
+    @property
+    def value_origin(self) -> int:
+        """The origin of the write that gave the key this value. A touch changes `origin`, but not this."""
+        return self.origin if self.lineage is None else self.lineage.value_origin
+
+    @property
+    def root_origin(self) -> int:
+        """The origin of the latest write that replaced the value without reading it."""
+        return self.origin if self.lineage is None else self.lineage.root_origin
+
+    def derived_from(self, base: Record | None, *, keeps_value: bool = False) -> Record:
+        """Return this record marked as the result of an edit that read `base`. A touch sets `keeps_value`."""
+        if base is None:
+            return replace(self, lineage=Lineage(self.origin, NONE))
+        return replace(self, lineage=Lineage(base.value_origin if keeps_value else self.origin, base.root_origin))
 
     def under(self, ballot: int, weak: bool) -> Record:
         """The same write, proposed again under another ballot: origin and value stay."""
-        return Record(ballot, self.origin, weak, self.value, self.content_type, self.expires_at_ms, self.fences)
+        return replace(self, ballot=ballot, weak=weak)
 
     def without_value(self) -> Record:
         """The same ballots with no value: what a reader needs of a replica whose value it will not use."""
-        return Record(self.ballot, self.origin, self.weak, None, self.content_type, self.expires_at_ms, self.fences)
+        return replace(self, value=None)
 
     def deleted(self) -> Record:
         """The tombstone that an expired value becomes: of the same write, so its origin stays, and so do its fences."""
-        return Record(self.ballot, self.origin, self.weak, None, "", 0, self.fences)
+        return replace(self, value=None, content_type="", expires_at_ms=0)
 
     def bearing(self, fences: Fences | None) -> Record:
         """The same with these fences joined to its own; itself (`is`) where they add nothing."""
         together = joined(self.fences, fences)
-        if together is self.fences:
-            return self
-        return Record(self.ballot, self.origin, self.weak, self.value, self.content_type, self.expires_at_ms, together)
+        return self if together is self.fences else replace(self, fences=together)
 
     def without_fences(self) -> Record:
         """The write alone, without what the key has seen; itself (`is`) where that is nothing."""
-        if self.fences is None:
-            return self
-        return Record(self.ballot, self.origin, self.weak, self.value, self.content_type, self.expires_at_ms)
+        return self if self.fences is None else replace(self, fences=None)
 
     def is_expired(self, now_ms: int) -> bool:
         """Whether its value counts as a tombstone at that Unix time in milliseconds."""

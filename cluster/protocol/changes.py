@@ -14,7 +14,7 @@ import msgspec
 from kvstore.cluster.requests import ALWAYS, FENCES_MAX, Condition, Conflict, Fence
 from kvstore.storage.ballot import NONE, unix_ms_of
 from kvstore.storage.fences import joined
-from kvstore.storage.record import Number, Record, is_intent
+from kvstore.storage.record import Lineage, Number, Record, is_intent
 
 OLDEST = NONE + 1
 """The lowest ballot that there is: every write's is above it."""
@@ -33,6 +33,8 @@ class Put(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
     fence: Fence | None = None
     turn: Number = 0
     """See WriteRequest."""
+    keeps_value: bool = False
+    """True if the put stands for a run of touches (coordination/writing/coalescing.py)."""
 
     def apply(self, base: Record | None, ballot: int) -> Record | None:
         """The record to propose under this ballot, or None when the condition does not hold or the fence is too low."""
@@ -43,7 +45,8 @@ class Put(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
             if self.highest_seen(base) > self.fence.number or self.is_one_too_many(base):
                 return None
             fences = joined(fences, {self.fence.lock: self.fence.number})
-        return Record(ballot, ballot, False, self.value, self.content_type, self.expires_at_ms, fences)
+        record = Record(ballot, ballot, False, self.value, self.content_type, self.expires_at_ms, fences)
+        return record.derived_from(base, keeps_value=self.keeps_value) if self.condition.kind else record
 
     def highest_seen(self, base: Record | None) -> int:
         """The highest fence of this write's lock that the key has seen; 0 for none."""
@@ -65,20 +68,37 @@ class Put(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
 
 
 class Merge(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2):
-    """Bring a weak write that was refused or pushed out back in, under its own origin.
+    """Apply a weak write that a replica refused or displaced, unless a newer write supersedes it.
 
-    An origin only grows along the history of a key, so merging the same write twice changes nothing.
+    An edit that did not see the weak write has a newer origin, but does not always supersede it. A touch never does,
+    because that would bring back a replaced value. No edit supersedes a write whose client is still waiting: the two
+    are concurrent, so the weak write is ordered after the edit.
+
+    Merging the same write twice changes nothing: once a write is in a key's history, the root origin and the value
+    origin of every later record are at least the origin of that write.
     """
 
     record: Record
+    is_pending: bool = False
+    """True while the write's client waits for the response."""
 
     def apply(self, base: Record | None, ballot: int) -> Record | None:
-        """The weak write under a new ballot, or None when the key holds something newer, or may come to."""
+        """Return the weak write under a new ballot, or None if it is superseded or a transaction holds the key."""
+        weak = self.record
         if base is None:
-            return self.record.under(ballot, weak=True)
-        if base.origin >= self.record.origin or is_intent(base):
+            return weak.under(ballot, weak=True)
+        if is_intent(base) or self.is_superseded_by(base):
             return None
-        return self.record.under(ballot, weak=True).bearing(base.fences)
+        if base.origin < weak.origin:
+            return weak.under(ballot, weak=True).bearing(base.fences)
+        # Versions only grow, so the write needs a new one. The record is not marked as weak, because replicas would
+        # then let it supersede every weak write below the new version.
+        lineage = Lineage(weak.origin, weak.origin)
+        return Record(ballot, ballot, False, weak.value, weak.content_type, weak.expires_at_ms, base.fences, lineage)
+
+    def is_superseded_by(self, base: Record) -> bool:
+        """Return True if `base` derives from the weak write, or from a write that replaces it."""
+        return (base.root_origin if self.is_pending else base.value_origin) >= self.record.origin
 
 
 class Settle(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=3):

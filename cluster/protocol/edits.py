@@ -6,7 +6,7 @@ An edit is an action under conditions. What comes of it depends on the record al
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Literal, NamedTuple
 
 from msgspec import Struct
@@ -102,10 +102,17 @@ class Edit(Struct, frozen=True, array_like=True, tag=4):
         """Whether the key has a new version afterwards."""
         return self.action is not None and type(self.action) is not Get
 
+    @property
+    def reads(self) -> bool:
+        """Whether the result or the new record depends on the value that is there."""
+        action = self.action
+        is_blind = type(action) is Set and not (action.keeps_ttl or action.tells_old)
+        return not is_blind or bool(self.condition.kind) or self.equals is not None
+
     def apply(self, base: Record | None, ballot: int) -> Record | None:
         """As a change by itself: the record to propose, or None."""
         ran = None if is_intent(base) else run([self], base, ballot)
-        return ran.record if isinstance(ran, Ran) else None
+        return with_lineage(ran.record, base, [self]) if isinstance(ran, Ran) else None
 
     def outcome(self, base: Record | None, version: int, replicas: tuple[str, ...]) -> Edited | Conflict | Unsuitable:
         """What is told of it, once these replicas have settled what it makes of that record."""
@@ -142,6 +149,18 @@ def run(edits: Iterable[Edit], base: Record | None, version: int) -> Ran | Faile
         results.append(_result(edit, record, after))
         record = after if edit.fence is None else after.bearing({edit.fence.lock: edit.fence.number})
     return Ran(record, results)
+
+
+def with_lineage(record: Record, base: Record | None, edits: Sequence[Edit]) -> Record:
+    """Return `record`, which the edits made of `base`, marked with the writes that it derives from."""
+    if not any(edit.reads for edit in edits):
+        return record
+    return record.derived_from(base, keeps_value=only_touch(edits))
+
+
+def only_touch(edits: Iterable[Edit]) -> bool:
+    """Return True if none of the edits changes the value."""
+    return all(type(edit.action) is Touch for edit in edits if edit.writes)
 
 
 def _refusal(edit: Edit, record: Record) -> Conflict | Unsuitable | None:

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from msgspec import Struct, msgpack
 
-from kvstore.cluster.protocol.edits import Edit, Edited, Failed, Ran, run
+from kvstore.cluster.protocol.edits import Edit, Edited, Failed, Ran, run, with_lineage
 from kvstore.cluster.requests import Overloaded
 from kvstore.storage.ballot import NONE, unix_ms_of
 from kvstore.storage.record import INTENT_TYPE, Record, is_intent
@@ -113,7 +113,7 @@ class Lock(Struct, frozen=True, array_like=True, tag=5):
         assert base is not None
         if is_intent(base) or not isinstance(ran := run(self.edits, base, ballot), Ran):
             return None
-        after = ran.record if any(edit.writes for edit in self.edits) else None
+        after = with_lineage(ran.record, base, self.edits) if any(edit.writes for edit in self.edits) else None
         intent = _encode(Intent(self.attempt, ballot, base, after))
         return Record(ballot, base.origin, False, intent, INTENT_TYPE, 0, ran.record.fences)
 

@@ -263,10 +263,10 @@ class Proposer:
 
     def _apply(self, base: Record | None, ballot: int) -> Record | None:
         """What the change makes of the base; under the origin that it had before, if it was sent before."""
-        if base is None and isinstance(self.change, Lock):  # nobody's write: see Settle.marked
+        if base is None and isinstance(self.change, Put | Edit | Lock):  # nobody's write: see Settle.marked
             base = Record(ballot, max(self._floor, OLDEST), False, None)
         record = None if self.is_deleted_for_good(base) else self.change.apply(base, ballot)
-        if record is None or self.sent is None:
+        if record is None or self.sent is None or isinstance(self.change, Merge):  # a merge chooses its own origin
             return record
         return msgspec.structs.replace(record, origin=self.sent)
 

@@ -5,7 +5,8 @@ at most once. Never is it sent again under another ballot: a copy may be accepte
 
     1. accept, yielding, to all replicas of the key. Enough have taken it: done.
     2. refused by a promise, by a strong record, or by a higher ballot with an older origin: a merge round through the
-       key's primary, which queues it behind the strong writes that stand in its way.
+       key's primary, which queues it behind the strong writes that stand in its way. It is then applied on top of
+       edits that did not see it (Merge, in changes.py).
     3. no primary, or no majority for it: accept again, without yielding.
     4. refused again: kept aside on this node's disk and merged later; nobody knows yet.
 
@@ -69,6 +70,8 @@ class WeakWrite:
         self._horizon, self._votes, self._slots = horizon, votes, slots
         self.key, self.record, self.needed, self.majority, self.replicas = key, record, needed, majority, replicas
         self._name_of = name_of
+        self.version = record.origin
+        """The version to report. A merge gives the write a new one if it orders the write after an edit."""
         self.taken: set[str] = set()
         """The names of the replicas that acknowledged it."""
         self.may_be_applied = False
@@ -142,7 +145,7 @@ class WeakWrite:
     def _merge(self) -> Generator[Step, Answers, Outcome]:
         before, self.may_be_applied = self.may_be_applied, True
         # A Propose is sent its outcome where an Ask is sent answers.
-        outcome = cast(Outcome, (yield Propose(Merge(self.record), max(self.needed, self.majority))))
+        outcome = cast(Outcome, (yield Propose(Merge(self.record, is_pending=True), max(self.needed, self.majority))))
         if isinstance(outcome, Written | Settled):
             self.must_be_kept = False
         if isinstance(outcome, Settled) and self._is_too_far(outcome.record):
@@ -151,9 +154,17 @@ class WeakWrite:
             return outcome
         if isinstance(outcome, Written | Settled):
             self.taken.update(outcome.replicas)
+            self.version = self._version_after(outcome)
         elif not isinstance(outcome, Unknown):
             self.may_be_applied = before
         return outcome
+
+    def _version_after(self, merge: Written | Settled) -> int:
+        if isinstance(merge, Written):
+            return merge.version
+        found = merge.record  # another node may have merged this write first
+        is_this_write = found is not None and found.value_origin == self.record.origin
+        return found.origin if found is not None and is_this_write else self.record.origin
 
     def _spread(self, settled: Record) -> Generator[Step, Answers, None]:
         """The key is settled on something newer on a majority, but more replicas were asked for."""

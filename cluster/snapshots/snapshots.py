@@ -119,7 +119,7 @@ def _record_of(key: bytes, pages: dict[int, CutPage], topology: Topology) -> Rec
     ballots = {slot: record.ballot if record else NONE for slot, record in held.items()}
     shared, records = shared_ballot(ballots, topology.majority, topology.votes_of(key)), list(filter(None, copies))
     chosen = newest([one for one in records if shared in (None, one.ballot)])
-    chosen = newest([one for one in records if one.weak and (not chosen or one.origin > chosen.origin)]) or chosen
+    chosen = newest([one for one in records if one.weak and (not chosen or one.origin > chosen.value_origin)]) or chosen
     for one in records:
         chosen = chosen and chosen.bearing(one.fences)
     return chosen

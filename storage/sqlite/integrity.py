@@ -19,6 +19,7 @@ _ABSENT = -1
 _HEADER = Struct("<10q")
 _HINT = Struct("<4q")
 _LENGTH = Struct("<q")
+_SEAL = Struct("<I")
 
 
 def value_checksum(value: bytes | None) -> int:
@@ -52,6 +53,17 @@ def header_checksum(
         checksum_of_value,
     )
     return crc32(b"".join((numbers, key, content_type, fences or b"")))
+
+
+def sealed(key: bytes, content: bytes) -> bytes:
+    """Return `content` followed by a checksum of it and of the key, for a column that the row's checksums leave out."""
+    return content + _SEAL.pack(crc32(content, crc32(key)))
+
+
+def unsealed(key: bytes, column: bytes) -> bytes | None:
+    """Return the content that sealed() was given, or None if the checksum does not match."""
+    content = column[: -_SEAL.size]
+    return content if sealed(key, content) == column else None
 
 
 def hint_checksum(number: int, targets: bytes, sole: int, checksum_of_record: int) -> int:

@@ -16,8 +16,8 @@ from kvstore.storage.engine import Damaged
 from kvstore.storage.fences import digest_of_packed
 from kvstore.storage.fences import pack as pack_fences
 from kvstore.storage.fences import unpack as unpack_fences
-from kvstore.storage.record import Hint, Record, ReplicaState
-from kvstore.storage.sqlite.integrity import header_checksum, hint_checksum, value_checksum
+from kvstore.storage.record import Hint, Lineage, Record, ReplicaState
+from kvstore.storage.sqlite.integrity import header_checksum, hint_checksum, sealed, unsealed, value_checksum
 
 Row = tuple[Any, ...]
 """A row as SQLite gives it: of any types, until its checksum has been verified."""
@@ -25,6 +25,8 @@ Row = tuple[Any, ...]
 CHECKSUM, _CHECKSUM_IN_KEPT = 9, 8
 SIZE = 10
 """Where a row that was read has the size of its value, None for a tombstone; the value, if asked for, follows."""
+_VALUE, _HISTORY = SIZE + 1, SIZE + 2
+"""A row of `records` that is read with its value also has its history column."""
 
 _ANY_TEXT = "surrogatepass"  # every Python string is storable: a header's stray bytes must not stop the writer
 
@@ -34,6 +36,18 @@ _NO_RECORD = (0, 0, 0, b"", 0, None, 0, None)
 """Of a promise alone, what its checksum covers beside key and promise."""
 _HINT_ITSELF = 4
 """Columns of a hint in front of those of its record."""
+
+
+class _History(msgspec.Struct, array_like=True, gc=False):
+    """The contents of the history column: the fields of a record that releases before the column do not know."""
+
+    ballot: int
+    """The ballot of the record that this describes. An older release replaces a record without updating the column."""
+    lineage: Lineage | None = None
+
+
+_pack_history = msgspec.msgpack.Encoder().encode
+_unpack_history = msgspec.msgpack.Decoder(_History).decode
 
 
 def text_of(content: bytes) -> str:
@@ -54,6 +68,13 @@ def record_row(key: bytes, state: ReplicaState) -> Row:
     of_value = value_checksum(value)
     checksum = header_checksum(*header, of_value, None if value is None else len(value))
     return (*header, of_value, checksum, value)
+
+
+def history_column(key: bytes, record: Record | None) -> bytes | None:
+    """Return the history column for this record, with its own checksum, or None if there is nothing to store."""
+    if record is None or record.lineage is None:
+        return None
+    return sealed(key, _pack_history(_History(record.ballot, record.lineage)))
 
 
 def kept_row(key: bytes, record: Record) -> Row:
@@ -90,18 +111,22 @@ def state_of(row: Row) -> ReplicaState | Damaged:
     damage = damage_of(row)
     if damage is not None:
         return Damaged(f"the record of key {shown(row[0])} {damage}")
-    _, promised, ballot, origin, weak, content_type, expires_at_ms, fences, _, _, _, *value = row
+    _, promised, ballot, origin, weak, content_type, expires_at_ms, fences, _, _, _, *rest = row
     if ballot == 0:
         return ReplicaState(promised)
     record = Record(
         ballot,
         origin,
         bool(weak),
-        value[0] if value else None,
+        rest[0] if rest else None,
         content_type.decode("utf-8", _ANY_TEXT),
         expires_at_ms,
         None if fences is None else unpack_fences(fences),
     )
+    if len(row) > _HISTORY and row[_HISTORY] is not None:
+        history = _unpack_history(unsealed(row[0], row[_HISTORY]) or b"")
+        if history.ballot == ballot:
+            record = msgspec.structs.replace(record, lineage=history.lineage)
     return ReplicaState(promised, record)
 
 
@@ -121,10 +146,12 @@ def damage_of(row: Row) -> str | None:
     try:
         if header_checksum(*covered) != checksum:
             return "does not match its checksum: its ballots, type, expiry or fences have changed on disk"
-        if len(row) > SIZE + 1:
-            value = row[SIZE + 1]
+        if len(row) > _VALUE:
+            value = row[_VALUE]
             if value_checksum(value) != checksum_of_value or (None if value is None else len(value)) != size:
                 return "does not match its value's checksum: the value has changed on disk"
+        if len(row) > _HISTORY and row[_HISTORY] is not None and unsealed(row[0], row[_HISTORY]) is None:
+            return "does not match its history's checksum: the history has changed on disk"
     except (struct.error, TypeError):
         return "has a column of another type than was written: it has changed on disk"
     return None

@@ -1,6 +1,6 @@
 """The data folder's SQLite schema: tables, settings with their reasons, and how a file is known to be ours.
 
-The value is the last column of a row, so that a large one lies on overflow pages that a scan of headers never
+The value follows all header columns of a row, so that a large one lies on overflow pages that a scan of headers never
 reads. `records` is a rowid table: as a B-tree of its own, keyed by the key, it would drag values through every
 rebalancing of the key's tree.
 
@@ -117,6 +117,12 @@ TABLES = (
 )""",
 )
 
+HISTORY_COLUMN = "history BLOB"
+ADD_HISTORY_COLUMN = f"ALTER TABLE records ADD COLUMN {HISTORY_COLUMN}"
+"""Run when a database without the column is opened, whether it is new or old. The schema version stays the same:
+older releases name their columns, so they ignore this one and a node can still be rolled back (rows._History)."""
+VALUE_AND_HISTORY = "value, history"
+
 
 class Setting(NamedTuple):
     """One PRAGMA: set, then read back, because SQLite ignores in silence what it does not know."""
@@ -167,7 +173,7 @@ _COLUMNS = (
     "key", "promised", "ballot", "origin", "weak", "content_type", "expires_at_ms",
     "fences", "value_checksum", "checksum", "value",
 )  # fmt: skip
-_COLUMNS_AND_PLACE = (*_COLUMNS, "place")
+_UPSERTED_COLUMNS = (*_COLUMNS, "history", "place")
 
 _HEADER_BEHIND_PROMISE = (
     "ballot, origin, weak, content_type, expires_at_ms, fences, value_checksum, checksum, length(value)"
@@ -199,9 +205,9 @@ def many(sizes: Mapping[int, str], rows: Sequence[Sequence[Any]]) -> Iterator[St
 def upsert_records(rows: int) -> str:
     """One statement that writes that many rows: each costs one hand-over of the interpreter's lock, however many.
 
-    A row's parameters are those of rows.record_row, and the place behind them, which an update has no use for.
+    A row's parameters are those of rows.record_row, then the history, then the place, which an update leaves alone.
     """
-    return upsert("records", _COLUMNS_AND_PLACE, _COLUMNS[1:], rows)
+    return upsert("records", _UPSERTED_COLUMNS, _UPSERTED_COLUMNS[1:-1], rows)
 
 
 def upsert(table: str, columns: Sequence[str], updated: Sequence[str], rows: int = 1) -> str:
@@ -226,7 +232,7 @@ def drop_records(keys: int) -> str:
 
 def select_records(keys: int) -> str:
     """The rows of up to that many keys; a key named twice is found once."""
-    return f"SELECT {_HEADER}, value FROM records WHERE key IN ({', '.join('?' * keys)})"
+    return f"SELECT {_HEADER}, {VALUE_AND_HISTORY} FROM records WHERE key IN ({', '.join('?' * keys)})"
 
 
 def select_headers(keys: int) -> str:
@@ -236,7 +242,7 @@ def select_headers(keys: int) -> str:
 
 def scan_records(values: bool, bounded: bool) -> str:
     """The rows from a key on, in byte order, up to a bound or to the end; parameters: from, (bound,) limit."""
-    columns = _HEADER + (", value" if values else "")
+    columns = f"{_HEADER}, {VALUE_AND_HISTORY}" if values else _HEADER
     bound = " AND key < ?" if bounded else ""
     return f"SELECT {columns} FROM records WHERE key >= ?{bound} ORDER BY key LIMIT ?"
 
@@ -328,12 +334,12 @@ _BACK_BY_PLACE = """EXISTS (SELECT 1 FROM records AS found INDEXED BY records_by
     WHERE found.place = looked_at.place AND found.rowid = looked_at.rowid)"""
 _BACK_TO_PURGE = f"""(NOT {MAY_BE_PURGED} OR EXISTS (SELECT 1 FROM records AS found INDEXED BY records_to_purge
     WHERE {MAY_BE_PURGED} AND found.place = looked_at.place AND found.rowid = looked_at.rowid))"""
-_LOOK = f"SELECT rowid, {_BACK_BY_KEY}, place, {_BACK_BY_PLACE}, {_BACK_TO_PURGE}, {_HEADER}, value"
+_LOOK = f"SELECT rowid, {_BACK_BY_KEY}, place, {_BACK_BY_PLACE}, {_BACK_TO_PURGE}, {_HEADER}, {VALUE_AND_HISTORY}"
 _LOOKED_AT = "FROM records AS looked_at NOT INDEXED WHERE rowid"
 
 LOOK_AT_RECORDS = f"{_LOOK} {_LOOKED_AT} > ? ORDER BY rowid LIMIT ?"
 LOOK_AT_RECORD = f"{_LOOK} {_LOOKED_AT} = ?"
-LOOK_AT_RECORD_ALONE = f"SELECT rowid, NULL, place, 0, 0, {_HEADER}, value {_LOOKED_AT} = ?"
+LOOK_AT_RECORD_ALONE = f"SELECT rowid, NULL, place, 0, 0, {_HEADER}, {VALUE_AND_HISTORY} {_LOOKED_AT} = ?"
 NUMBERS_IN_TABLE = f"SELECT rowid, NULL {_LOOKED_AT} > ? ORDER BY rowid LIMIT ?"
 NUMBERS_IN_KEY_INDEX = f"SELECT rowid, key FROM records INDEXED BY {_KEY_INDEX} WHERE rowid > ? ORDER BY rowid LIMIT ?"
 KEYS_AND_THEIR_ROWS = f"""SELECT looked_at.key, (SELECT 1 FROM records AS found NOT INDEXED

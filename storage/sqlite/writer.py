@@ -46,7 +46,7 @@ from kvstore.storage.sqlite.journals.leaf_sums import LeafSums
 from kvstore.storage.sqlite.journals.reading import read_slots, replay
 from kvstore.storage.sqlite.journals.state_journal import Plan
 from kvstore.storage.sqlite.reserve import BYTES_MIN, Reserve
-from kvstore.storage.sqlite.rows import hint_row, kept_row, record_row, text_of
+from kvstore.storage.sqlite.rows import hint_row, history_column, kept_row, record_row, text_of
 from kvstore.storage.sqlite.schema import Statement, in_sizes, many
 from kvstore.storage.sqlite.scrub import mend
 from kvstore.storage.sqlite.slight_promises import slight_promises
@@ -76,7 +76,8 @@ def statements_of(batch: Batch, plan: Plan) -> list[Statement]:
     statements: list[Statement] = []
     for states in (plan.folded, plan.direct):  # never as one: of two states of a key the second one stays
         if states:
-            statements += many(_UPSERTS, [(*record_row(key, state), hash_of(key)) for key, state in states])
+            rows = [(*record_row(key, state), history_column(key, state.record), hash_of(key)) for key, state in states]
+            statements += many(_UPSERTS, rows)
     if batch.drop:
         statements += many(_DROPS, [(key,) for key in batch.drop])
     if plan.slot is not None:
@@ -151,7 +152,9 @@ class Writer:
             self._read_folder(self._connection)
             if cut_short is not None:
                 self._keep_as_fact(self._connection, cut_short)
-        except (sqlite3.Error, OSError) as error:
+            if not has_history_column(self._connection):
+                self._play(self._connection, partial(self._connection.execute, schema.ADD_HISTORY_COLUMN))
+        except (sqlite3.Error, OSError, NotNow) as error:
             kind = FolderDamaged if is_malformed(error) else FolderUnusable
             raise kind(
                 f"the data folder {self._folder.path} can't be used: {error}. "
@@ -496,6 +499,11 @@ def _create(connection: sqlite3.Connection) -> None:
     connection.execute(f"PRAGMA application_id = {schema.APPLICATION_ID}")
     connection.execute(f"PRAGMA user_version = {schema.SCHEMA_VERSION}")
     connection.execute("COMMIT")
+
+
+def has_history_column(connection: sqlite3.Connection) -> bool:
+    """Return False for a database that only releases before the history column have opened."""
+    return any(column[1] == "history" for column in connection.execute("PRAGMA table_info(records)"))
 
 
 def pragma(connection: sqlite3.Connection, name: str) -> int:

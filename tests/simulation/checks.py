@@ -10,6 +10,7 @@ from kvstore.cluster.locks.vote import Voted
 from kvstore.storage.fences import joined
 from kvstore.verify.checkers import registers
 from kvstore.verify.verdict import Verdict
+from tests.simulation import weak_races
 from tests.simulation.journal import Operation, Violation, history_of, is_write
 
 if TYPE_CHECKING:
@@ -99,6 +100,9 @@ def judge(world: World) -> None:
         _versions_are_values(world, key, operations)
         _nothing_acknowledged_is_lost(world, key, operations)
         _fences_hold(world, key, operations)
+    for race in world.races:
+        if not _was_forgotten_by_all(world, race.write.key, race.write):
+            weak_races.check(world, race)
     world.ledger.judge(world.journal.operations)
     if world.journal.operations:
         _is_linearizable(world)

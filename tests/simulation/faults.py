@@ -28,7 +28,7 @@ from kvstore.cluster.membership.epochs import turned_back
 from kvstore.cluster.membership.topology import Move, Phase, Topology
 from kvstore.cluster.moving.register import Cell, TopologyRegister
 from kvstore.cluster.protocol.acceptor import Acceptor, newest
-from kvstore.cluster.protocol.changes import Put
+from kvstore.cluster.protocol.changes import Merge, Put
 from kvstore.cluster.protocol.intents import Attempt, Decision, Lock, Unlock, decision_of
 from kvstore.cluster.protocol.messages import Accept, Accepted, Answer, Lost
 from kvstore.cluster.protocol.prepared import Prepared, PreparedBallots
@@ -49,7 +49,7 @@ from kvstore.cluster.transactions.transaction import Propose, Transaction
 from kvstore.cluster.transactions.transactions import DECISIONS, Transactions
 from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record, ReplicaState
-from tests.simulation import coordinators, scenes
+from tests.simulation import coordinators, scenes, weak_races
 from tests.simulation.journal import Violation
 from tests.simulation.loop import WALL_START_MS
 from tests.simulation.options import Options
@@ -318,6 +318,7 @@ _AMNESIA = replace(
 # -- transactions ------------------------------------------------------------------------------------------------
 
 _DEALS = replace(coordinators.QUIET, transactors=5, keys=2, duration_s=2.0, think_s=0.1, delay_s=0.003)
+_RACES = replace(coordinators.QUIET, racers=3, duration_s=2.0, think_s=0.1, delay_s=0.003)
 
 
 class _DropsReadLocks(Transaction):
@@ -476,6 +477,28 @@ FAULTS = (
         lambda: [patch.object(Acceptor, "displaces", _displaces_nothing)],
         scenes.UNCOMPARED,
         scenes.push_out_the_only_copy,
+    ),
+    Fault(
+        "touch-supersedes-weak-write",
+        "a touch keeps the origin of the value that it renews",
+        "a touch brings back a value that a weak write has replaced",
+        lambda: [patch("kvstore.cluster.protocol.edits.only_touch", lambda _: False)],
+        scenes.UNCOMPARED,
+        weak_races.touch_while_the_only_copy_is_away,
+    ),
+    Fault(
+        "edit-supersedes-pending-weak-write",
+        "a weak write whose client still waits is applied on top of the edits that did not see it",
+        "a weak write that a majority acknowledged is lost",
+        lambda: [patch.object(Merge, "is_superseded_by", lambda merge, base: base.value_origin >= merge.record.origin)],
+        _RACES,
+    ),
+    Fault(
+        "weak-write-merged-twice",
+        "a later write supersedes a weak write",
+        "a weak write is applied again after it was replaced",
+        lambda: [patch.object(Merge, "is_superseded_by", lambda merge, base: base.origin == merge.record.origin)],
+        replace(PARTED, weak_writes=4.0),
     ),
     Fault(
         "hint-dropped",

@@ -48,6 +48,8 @@ class Options:
     voters: int = 0
     transactors: int = 0
     """So many more clients use edits and transactions; where there are any, every other holder of locks does."""
+    racers: int = 0
+    """Clients that race weak writes against edits (weak_races.py)."""
     backups: float = 0.0
     """Share of what transactors do."""
     repeated: float = 0.0
@@ -155,6 +157,7 @@ def draw(seed: int) -> Options:
         backups=random.choice((0.0, 0.1)),
         in_order_keys_max=random.choice((1, 3, 12)),
         move_bytes_per_s=options.move_bytes_per_s * 40,  # each decision is a row
+        racers=random.choice((0, 1, 2)),
     )
 
 

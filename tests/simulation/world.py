@@ -48,6 +48,7 @@ from tests.simulation.options import Options, draw
 from tests.simulation.trace import Trace
 from tests.simulation.transactors import TransactingHolder, Transactor
 from tests.simulation.trouble import Trouble
+from tests.simulation.weak_races import Race, Racer
 from tests.storage.memory_engine import MemoryFolder
 
 LIVENESS_S = 150.0
@@ -92,6 +93,7 @@ class World:
     values: int = 0
     fences_reported: list[tuple[str, int, float]] = field(default_factory=list)
     """(key, fence, when) of each refusal for a fence."""
+    races: list[Race] = field(default_factory=list)
     is_rolled_back: bool = False
     """Whether a node has an older copy of its folder, and has not noticed yet."""
     script: Script | None = None
@@ -238,6 +240,7 @@ class World:
             *(Voter(self, f"v{number}", self._random.getrandbits(64)) for number in range(options.voters)),
             *(Operator(self, f"o{number}", self._random.getrandbits(64)) for number in range(options.operators)),
             *(Transactor(self, f"t{number}", self._random.getrandbits(64)) for number in range(options.transactors)),
+            *(Racer(self, f"r{number}", self._random.getrandbits(64)) for number in range(options.racers)),
         ]
         await self._all_of([*(client.run() for client in some), *trouble.works(), self._heal_later()])
         healed_s = self.loop.time()

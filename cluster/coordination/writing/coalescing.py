@@ -30,7 +30,7 @@ from msgspec.structs import replace
 from kvstore.cluster.ballot_clock import ballot_below
 from kvstore.cluster.coordination.writing.batch import Batch, Write, tell
 from kvstore.cluster.protocol.changes import Put, is_plain_put
-from kvstore.cluster.protocol.edits import Edit
+from kvstore.cluster.protocol.edits import Edit, only_touch
 from kvstore.cluster.protocol.messages import Outcome
 from kvstore.cluster.protocol.prepared import Prepared
 from kvstore.cluster.requests import Condition, ConditionKind, Conflict, Unknown, Written
@@ -93,7 +93,8 @@ def folded(
     if not edits or base.value is None:
         return None
     together, key = list(writes[: len(edits)]), writes[0][0].changes[writes[0][1]][0]
-    put = Put(record.value, record.content_type, Condition(ConditionKind.IF_VERSION, base.origin), record.expires_at_ms)
+    unchanged = Condition(ConditionKind.IF_VERSION, base.origin)
+    put = Put(record.value, record.content_type, unchanged, record.expires_at_ms, keeps_value=only_touch(edits))
 
     def ended(outcomes: Sequence[tuple[int, Outcome]]) -> None:
         ((_, outcome),), before = outcomes, cast(Record | None, base)

@@ -257,7 +257,7 @@ class _WeakWriting(Watched):
 
     def _acknowledge(self, hinted: bool = False) -> None:
         names = tuple(sorted(self._write.taken))
-        self._tell(Written(self._record.origin, len(names), names, hinted))
+        self._tell(Written(self._write.version, len(names), names, hinted))
 
     # -- too few have it, and there is no time or no way to go on ----------------------------------------------------
 

@@ -26,7 +26,7 @@ from kvstore.storage.sqlite.journals.leaf_sums import LeafSums
 from kvstore.storage.sqlite.journals.reading import read_slots, replay
 from kvstore.storage.sqlite.rows import Row, shown
 from kvstore.storage.sqlite.scrub import scrub_step
-from kvstore.storage.sqlite.writer import pragma
+from kvstore.storage.sqlite.writer import has_history_column, pragma
 
 FINDINGS_MAX = 1_000
 """The sweep ends there: more would change no advice, and each may cost a way through a whole index."""
@@ -117,7 +117,8 @@ class Inspection:
 
     def _look_at_header(self) -> None:
         database, version = self._folder / DATABASE_NAME, pragma(self._connection, "user_version")
-        defined = [str(sql).split() for (sql,) in self._connection.execute("SELECT sql FROM sqlite_master")]
+        stored = self._connection.execute("SELECT sql FROM sqlite_master")
+        defined = [str(sql).replace(f", {schema.HISTORY_COLUMN}", "").split() for (sql,) in stored]
         wanted = [sql for sql in schema.TABLES if sql != schema.STATE_JOURNAL or version >= schema.SCHEMA_VERSION]
         changed = [sql.split()[2] for sql in wanted if sql.split() not in defined]
         if pragma(self._connection, "application_id") != schema.APPLICATION_ID:
@@ -169,7 +170,11 @@ class Inspection:
             self._found(Part.SUMS, "the sums by which replicas are compared have changed on disk; they hold no data")
 
     async def _sweep(self) -> None:
+        has_history = has_history_column(self._connection)
+
         async def fetch(sql: str, parameters: Sequence[Any]) -> list[Row]:
+            if not has_history:  # A check never changes the database, so it cannot add the column.
+                sql = sql.replace(schema.VALUE_AND_HISTORY, "value")
             return self._connection.execute(sql, parameters).fetchall()
 
         total = None

@@ -1,0 +1,112 @@
+"""Weak writes that race with edits of the same key.
+
+The linearizability check allows a weak write never to take effect, so it cannot see these losses. Each race uses a key
+of its own, on which no other write could explain why the weak write is gone.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+from kvstore.cluster.levels import Level, majority
+from kvstore.cluster.protocol.edits import Append, Edit, Set, Touch
+from kvstore.cluster.requests import Condition, ConditionKind, WriteRequest, Written
+from kvstore.cluster.transactions.outcomes import TransactionRequest
+from tests.simulation.clients import Client
+from tests.simulation.journal import Operation, Violation
+
+if TYPE_CHECKING:
+    from tests.simulation.world import World
+
+TOUCH = Edit(Touch(), ttl_ms=3_600_000)
+APPEND = Edit(Append(b"+", "", 1 << 20))
+
+
+@dataclass
+class Race:
+    """An acknowledged weak write that must show in the key's final value."""
+
+    write: Operation
+    edits: list[Edit]
+
+    def allows(self, final: bytes | None) -> bool:
+        """Return True if the final value is the weak write's, followed by some of the appends."""
+        return (final or b"").rstrip(b"+") == (self.write.value or "").encode() and (
+            (final or b"").count(b"+") <= self.edits.count(APPEND)
+        )
+
+
+class Racer(Client):
+    """A client that sends a weak write and some edits to a new key at about the same time."""
+
+    async def run(self) -> None:
+        """Run races until the load ends."""
+        random = self.random
+        while self.loop.time() < self.world.load_ends_s:
+            await asyncio.sleep(random.expovariate(1 / self.options.think_s))
+            key = f"race-{self._new_value()}"
+            old = await self.put(self.node(), key, b"old", random.choice((Level.WEAK, Level.STRONG)), self.n)
+            if not isinstance(old, Written):
+                continue
+            swap = Edit(Set(b"swapped"), Condition(ConditionKind.IF_VERSION, old.version))
+            edits = random.choices(random.choice(([TOUCH], [TOUCH, APPEND, swap])), k=random.randint(1, 3))
+            value, needed = random.choice(("new", None)), random.choice((1, majority(self.n), self.n))
+            await asyncio.gather(
+                self._soon(self.weak_write(self.node(), key, value, needed, edits, old.version)),
+                *(self._soon(self.edit(self.node(), key, edit, random.random() < 0.4)) for edit in edits),
+            )
+
+    async def _soon(self, work: Any) -> None:
+        try:
+            await asyncio.sleep(self.random.random() * 4 * (self.options.delay_s + self.options.commit_s))
+            await work
+        finally:
+            work.close()
+
+    async def put(self, host: int, key: str, value: bytes | None, level: Level, needed: int) -> Any:
+        """Send a plain write, and return its outcome."""
+        request = WriteRequest(key.encode(), value, "", level, needed, self.options.timeout_s)
+        return await self.ask(host, lambda node: node.write(request), request.timeout_s)
+
+    async def weak_write(
+        self, host: int, key: str, value: str | None, needed: int, edits: list[Edit], old_version: int = 0
+    ) -> None:
+        """Send the weak write, and register it with the world if these edits must not undo it."""
+        start, n = self.loop.time(), self.n
+        outcome = await self.put(host, key, value and value.encode(), Level.WEAK, needed)
+        if not isinstance(outcome, Written) or outcome.version < old_version:  # Its node's clock may be behind.
+            return
+        if needed >= majority(max(n, self.n)) or set(edits) == {TOUCH}:
+            replicas = (*outcome.replicas, f"n{host}") if outcome.hinted else outcome.replicas
+            write = Operation(self.name, "weak-put", key, value, None, start)
+            write.end, write.version, write.replicas = self.loop.time(), outcome.version, replicas
+            self.world.races.append(Race(write, edits))
+
+    async def edit(self, host: int, key: str, edit: Edit, in_transaction: bool = False) -> None:
+        """Send the edit alone, or in a transaction with a write of another key."""
+        edits = [(key.encode(), edit)]
+        if in_transaction:
+            edits.append((f"{key}-other".encode(), Edit(Set(b"other"))))
+        request = TransactionRequest(edits, majority(self.n), self.options.timeout_s)
+        await self.ask(host, lambda node: node.transactions.carry_out(request), request.timeout_s)
+
+
+async def touch_while_the_only_copy_is_away(world: World) -> None:
+    """Only n0 takes a weak write. The other nodes touch the key before n0 returns."""
+    racer = Racer(world, "racer", 0)
+    await racer.put(0, "race", b"old", Level.WEAK, 3)
+    world.network.isolate(0)
+    await racer.weak_write(0, "race", "new", 1, [TOUCH])
+    await world.until(lambda: not world.machines[1].process.transport.is_alive(0), 10.0, "n0 seems dead")
+    await racer.edit(1, "race", TOUCH)
+    if not world.races:
+        raise AssertionError("The weak write was not acknowledged, so the scene proves nothing.")
+
+
+def check(world: World, race: Race) -> None:
+    """Raise Violation if the key's final value lacks the weak write."""
+    final, _ = world.final(race.write.key)
+    if not race.allows(final and final.value):
+        raise Violation(f"an edit undid the acknowledged weak write {race.write}; edits: {race.edits}; final: {final}")
