@@ -36,6 +36,8 @@ STEP_BYTES, PAUSE_S = 1 << 20, 0.25
 """Given back at a time where there is no hurry, 256 pages, which take some milliseconds; and the pause after it."""
 LOG_BYTES_LONG = 96 << 20
 """A log as long as this is held open by somebody who reads for a long time: without that it is emptied much earlier."""
+LONG_LOOKS = 12
+"""The log must be long at so many looks in a row before that is reported: one large commit also makes it long."""
 
 LOCKED = (
     "another program holds a write lock on the database of this node (a transaction in a sqlite3 shell or in DB "
@@ -56,7 +58,7 @@ class DiskWatch:
         self.reserve_bytes = reserve_bytes
         """Below so much free room, or a twentieth of the disk if that is less, no writes are taken."""
         self._said = ""
-        self._is_log_long = False
+        self._is_log_long, self._long_looks = False, 0
         self._committed = 0
         self.free_bytes = 0
         """As they were at the last look."""
@@ -91,13 +93,14 @@ class DiskWatch:
     def _look_at_log(self) -> None:
         size, was_long = self._engine.log_bytes(), self._is_log_long
         self._is_log_long = size > (LOG_BYTES_LONG // 2 if was_long else LOG_BYTES_LONG)
-        if self._is_log_long and not was_long:
+        looks, self._long_looks = self._long_looks, self._long_looks + 1 if self._is_log_long else 0
+        if self._long_looks == LONG_LOOKS:
             log.warning(
                 "another program reads the database in one long transaction (a backup, a sqlite3 shell, DB Browser); "
                 "the write-ahead log grows until that ends",
                 log_bytes=size,
             )
-        elif was_long and not self._is_log_long:
+        elif looks >= LONG_LOOKS and not self._is_log_long:
             log.info("the write-ahead log has been emptied", log_bytes=size)
         committed, self._committed = self._committed, self._commits.committed
         if self._is_log_long and committed == self._committed:  # the next write would do it, but nobody writes

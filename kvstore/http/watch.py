@@ -248,7 +248,11 @@ class Stream(Answer):
 
     def _send(self, data: bytes) -> None:
         self._quiet_looks = 0
-        self._write(b"%x\r\n%b\r\n" % (len(data), data) if self._is_chunked else data)
+        if self._is_chunked and len(data) > 2 * CHUNK_BYTES:  # all streams share one copy of a large event
+            for piece in (b"%x\r\n" % len(data), data, b"\r\n"):
+                self._write(piece)
+        else:
+            self._write(b"%x\r\n%b\r\n" % (len(data), data) if self._is_chunked else data)
 
     def _write(self, data: bytes) -> None:
         transport = self._connection.transport

@@ -53,6 +53,8 @@ from kvstore.storage.sqlite.slight_promises import slight_promises
 
 LOOK_AT_LOG_EVERY = 16
 """Commits of an entry alone, of a megabyte at most: to ask for the log's size loses the interpreter's lock, too."""
+SHARED_STATEMENT_BYTES_MAX = 64 << 10
+"""A row with a larger value is written by a statement of its own."""
 DAMAGE = (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB)
 """What SQLite says of a database that it can't make sense of: primary result codes."""
 
@@ -68,6 +70,23 @@ _HINTS = in_sizes(schema.put_hints)
 _HINT_DROPS = in_sizes(schema.drop_hints)
 
 
+def _upserts(states: Iterable[tuple[bytes, ReplicaState]]) -> Iterator[Statement]:
+    """Write small rows together and large rows one by one, in order.
+
+    SQLite copies all parameters of a statement several times, and keeps one copy until that statement runs again.
+    """
+    small: list[Sequence[object]] = []
+    for key, state in states:
+        row = (*record_row(key, state), history_column(key, state.record), hash_of(key))
+        if state.record is not None and len(state.record.value or b"") > SHARED_STATEMENT_BYTES_MAX:
+            yield from many(_UPSERTS, small)
+            yield from many(_UPSERTS, [row])
+            small = []
+        else:
+            small.append(row)
+    yield from many(_UPSERTS, small)
+
+
 def statements_of(batch: Batch, plan: Plan) -> list[Statement]:
     """The batch as SQL, but for the leaves, which are LeafSums'. plan: what the journal makes of its states.
 
@@ -76,8 +95,7 @@ def statements_of(batch: Batch, plan: Plan) -> list[Statement]:
     statements: list[Statement] = []
     for states in (plan.folded, plan.direct):  # never as one: of two states of a key the second one stays
         if states:
-            rows = [(*record_row(key, state), history_column(key, state.record), hash_of(key)) for key, state in states]
-            statements += many(_UPSERTS, rows)
+            statements += _upserts(states)
     if batch.drop:
         statements += many(_DROPS, [(key,) for key in batch.drop])
     if plan.slot is not None:

@@ -253,3 +253,18 @@ async def test_a_scan_stays_within_its_prefix_wherever_it_begins(engine: Engine)
     assert await listed(b"\xff", None) == [b"\xff", b"\xff\xff"]
     assert await listed(b"\xff", b"\xff") == [b"\xff\xff"]
     assert await listed(b"", None) == sorted(written)
+
+
+@pytest.mark.parametrize("kind", ["sqlite", "memory"])
+def test_sizes_are_described_without_the_values(kind: str, tmp_path_factory: pytest.TempPathFactory) -> None:
+    async def body(folders: Folders) -> None:
+        engine = await folders.opened()
+        stored = {b"%d" % size: bytes(size) for size in (0, 1, *range(3_000, 3_070), 100_000)} | {b"deleted": None}
+        await engine.write(Batch({key: ReplicaState(1, Record(1, 1, False, one)) for key, one in stored.items()}))
+        await engine.write(Batch({b"3000": ReplicaState(2, Record(2, 2, False, b"ab")), b"promised": ReplicaState(3)}))
+        entries = await engine.describe([*stored, b"promised", b"absent"])
+        sizes = {key: len(one or b"") for key, one in stored.items()} | {b"3000": 2}
+        assert {entry.key: entry.size for entry in entries} == sizes
+        assert {entry.record.value for entry in entries} == {None}
+
+    run_in(kind, tmp_path_factory.mktemp("folder"), body)
