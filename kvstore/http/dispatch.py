@@ -13,6 +13,7 @@ import secrets
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import partial
+from http import HTTPStatus
 from time import monotonic
 from typing import Any, NamedTuple, Protocol, TypeVar, cast
 
@@ -30,6 +31,7 @@ from kvstore.cluster.locks.locks import ClusterLocks
 from kvstore.cluster.pressure.admission import FEW, Admission
 from kvstore.cluster.tasks import Tasks, safely
 from kvstore.errors import KvstoreError
+from kvstore.http import event_source
 from kvstore.http.access import Access, Need, ReadTokensFirst, WrongToken
 from kvstore.http.answers import (
     LARGE_BODY_BYTES,
@@ -251,6 +253,8 @@ class Dispatcher:
         except BaseException:  # the client has gone, or the node stops
             visit.end(None)
             raise
+        if answer.status == HTTPStatus.SERVICE_UNAVAILABLE and event_source.is_event_source(request):
+            answer = event_source.retry_later(request, answer)
         if story.HEADER in request.headers and self.onlooker is not None:
             answer = await self.onlooker.traced(visit, answer)
         if not request.content.is_eof():  # an unread body must not be taken for the next request

@@ -5,6 +5,7 @@ from __future__ import annotations
 import http.server
 import json
 import queue
+import signal
 import subprocess
 import sys
 import threading
@@ -157,6 +158,40 @@ def test_the_page_shows_a_prefix_live(cluster: Links, db: kvstore.Client, tmp_pa
             assert ["before"] in tables
             db.txn([kvstore.Delete("page/1"), kvstore.Put("page/2", "<b>é</b>")])
             assert ["<b>é</b>"] in tables
+
+
+def test_an_event_source_is_told_to_retry_while_its_node_has_no_quorum(cluster: Links, db: kvstore.Client) -> None:
+    def opened(query: str, **headers: str) -> Any:
+        headers |= {"Accept": "text/event-stream", "Cache-Control": "no-cache", "Origin": "http://allowed.test"}
+        request = Request(cluster.url("n1", f"/v1/watch?prefix=source/&{query}"), headers=headers)
+        return build_opener(ProxyHandler({})).open(request, timeout=30)
+
+    cluster.cut(["n1"], ["n2", "n3"])
+    try:
+        with opened("timeout=10ms") as first, opened("timeout=10ms", **{"Last-Event-ID": "1-1.0-1-1"}) as resumed:
+            assert first.headers["Access-Control-Allow-Origin"] == "http://allowed.test"
+            assert first.headers.get_content_type() == "text/event-stream"
+            assert first.read().endswith(b"\nretry: 2000\nid: 0\n\n")
+            assert resumed.read().endswith(b"\nretry: 2000\n\n"), "the browser keeps its id"
+    finally:
+        cluster.heal()
+    cluster.wait_ready()
+    with opened("heartbeat=true", **{"Last-Event-ID": "0"}) as stream:
+        assert b"event: reset\n" in stream
+        assert b"event: alive\n" in stream
+
+
+@pytest.mark.parametrize(
+    ("number", "script"),
+    [(signal.SIGTERM, "sleep 600 & echo started; wait"), (signal.SIGKILL, "echo started; exec sleep 600")],
+)
+def test_the_command_ends_with_its_watch(cluster: Links, db: kvstore.Client, number: int, script: str) -> None:
+    db.put("ending/key", "")
+    with Cli(cluster.endpoints).started("watch", "ending/", "--initial", "--", "sh", "-c", script) as watch:
+        assert watch.stdout.readline() == b"started\n"
+        watch.send_signal(number)
+        watch.communicate(timeout=30)  # the pipes stay open for as long as any of the processes runs
+    assert watch.returncode in (128 + number, -number)
 
 
 def test_a_stream_goes_on_where_its_node_stays_and_ends_where_it_leaves(tmp_path: Path) -> None:
