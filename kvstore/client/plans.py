@@ -16,7 +16,6 @@ from msgspec.structs import replace
 from kvstore import checks, limits, size_limits
 from kvstore.client import values
 from kvstore.client.arguments import bytes_of
-from kvstore.client.store import Terms
 from kvstore.cluster.levels import Level
 from kvstore.cluster.locks import vote
 from kvstore.cluster.locks.lock_state import LockState
@@ -24,7 +23,7 @@ from kvstore.cluster.protocol import edits
 from kvstore.cluster.protocol.changes import OLDEST, highest_seen
 from kvstore.cluster.protocol.messages import KEY_BYTES_MAX
 from kvstore.cluster.requests import ALWAYS, BadFence, Condition, ConditionKind, Conflict, Fence
-from kvstore.errors import KIND_OF_CODE, BadRequest, KvstoreError, NotApplied, QuorumUnavailable
+from kvstore.errors import KIND_OF_CODE, BadRequest, KvstoreError, NotApplied
 from kvstore.storage.ballot import NONE, parse_version, version_text
 from kvstore.storage.record import Record
 from kvstore.told import expires_in_s, refusal_of, refusal_of_edit, rfc3339
@@ -135,21 +134,6 @@ def bounds(prefix: str, after: str | None) -> tuple[bytes, bytes | None]:
 def end_of(prefix: bytes) -> bytes | None:
     """The first key behind all that begin with the prefix; None where that is the end. A prefix is UTF-8: no 0xff."""
     return prefix[:-1] + bytes([prefix[-1] + 1]) if prefix else None
-
-
-class Wanted:
-    """The versions that a read is content with."""
-
-    def __init__(self, terms: Terms) -> None:
-        """Raises BadRequest."""
-        self._least, self._known = version_of("at_least", terms.at_least), version_of("newer_than", terms.newer_than)
-
-    def of(self, found: values.Value | None) -> values.Value | None:
-        """What the read shows of it. Raises QuorumUnavailable."""
-        if found is not None and parse_version(found.version) < self._least:
-            least = version_text(self._least)
-            raise QuorumUnavailable(f"The store has nothing as new as version {least} of the key: is it another's?")
-        return found if found is not None and parse_version(found.version) > self._known else None
 
 
 # -- what becomes of it ------------------------------------------------------------------------------------------------

@@ -17,6 +17,7 @@ from kvstore import checks
 from kvstore.client import plans, values
 from kvstore.client.events import News
 from kvstore.client.store import TIMEOUT_S, Part, Results, Terms
+from kvstore.client.wanted import Wanted, note_in_session
 from kvstore.cluster.clock import Clock, SystemClock
 from kvstore.cluster.locks import lock_state
 from kvstore.cluster.locks.lock import Lock
@@ -86,12 +87,12 @@ class FileStore:
 
     async def read(self, what: values.Get, terms: Terms) -> values.Value | None:
         """The value; None where there is none."""
-        wanted = plans.Wanted(terms)
+        wanted = Wanted(what.key, terms)
         (found,) = await self._carried_out([entries.step_of(what, entries.level_of(terms))], terms)
         if isinstance(found, KvstoreError):
             raise found
         assert not isinstance(found, values.Written)
-        return wanted.of(found)
+        return await wanted.of(found, partial(self._read, Reading.last_version, terms.timeout_s))
 
     async def exists(self, key: str, terms: Terms) -> bool:
         """Whether it has a value."""
@@ -106,6 +107,7 @@ class FileStore:
         if isinstance(written, KvstoreError):
             raise written
         assert isinstance(written, values.Written)
+        note_in_session(terms, [written])
         return written
 
     async def edit(self, what: values.Edit, terms: Terms) -> Any:
@@ -120,6 +122,7 @@ class FileStore:
         results = await self._once(planned, partial(entries.transact, planned), terms, is_read=is_read)
         if results and isinstance(results[0], KvstoreError):
             raise results[0]
+        note_in_session(terms, results)
         return results
 
     async def count_part(self, prefix: str, after: str | None, terms: Terms) -> Part:

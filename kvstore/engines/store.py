@@ -18,6 +18,7 @@ from kvstore.client.credentials import Credentials
 from kvstore.client.events import News
 from kvstore.client.plans import Planned
 from kvstore.client.store import Part, Results, Terms
+from kvstore.client.wanted import Wanted, note_in_session
 from kvstore.cluster.levels import Level
 from kvstore.cluster.locks import vote
 from kvstore.cluster.locks.lock_state import Wish, token_digest
@@ -33,6 +34,9 @@ from kvstore.engines.reading import Listing, wall_ms
 from kvstore.engines.transactions import Transaction, is_blind, may_change
 from kvstore.errors import BadRequest, KvstoreError, LockHeld, OutcomeUnknown, Unsupported
 from kvstore.told import lock_lost
+
+REVISION_MAX = 1 << 48
+"""No engine makes this many commits. The versions of a cluster or a file contain a time, and are far higher."""
 
 
 class EngineStore:
@@ -72,9 +76,9 @@ class EngineStore:
 
     async def read(self, what: values.Get, terms: Terms) -> values.Value | None:
         """The value; None where there is none."""
-        wanted = plans.Wanted(terms)
+        wanted = Wanted(what.key, terms, REVISION_MAX)
         (found,) = await self._carried_out([plans.alone(what, self._level(terms))], terms)
-        return wanted.of(found)
+        return await wanted.of(found, lambda: self._revision(terms))
 
     async def exists(self, key: str, terms: Terms) -> bool:
         """Whether it has a value."""
@@ -152,14 +156,19 @@ class EngineStore:
         call = self._call(terms.timeout_s, is_read=not any(step.edit.writes for step in planned))
         for step in planned:
             await self._checked(call, step)
-        # A strong read can't fall behind, so a session has nothing to remember.
+        # A strong read can't fall behind, unless the engine was restored: see Wanted.
         level = Level.STRONG if terms.session is not None or terms.at_least else self._level(terms)
         transaction = Transaction(call, self._leases, [planned], level, self._mark(planned, terms))
         async with self._turn(call, {key for key, edit, _ in planned if edit.writes and not is_blind(edit)}):
             results = await transaction.results()
         if results and isinstance(results[0], KvstoreError):
             raise results[0]
+        note_in_session(terms, results)
         return results
+
+    async def _revision(self, terms: Terms) -> int:
+        call = self._call(terms.timeout_s, is_read=True)
+        return (await call.ask(call.engine.read, [layout.DELETED])).revision
 
     async def _checked(self, call: Call, step: Planned) -> Planned:
         layout.check(step.key)

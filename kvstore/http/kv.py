@@ -21,6 +21,7 @@ from kvstore.cluster.requests import (
     ListRequest,
     Overloaded,
     ReadRequest,
+    VersionMissing,
     WriteOutcome,
     WriteRequest,
     Written,
@@ -38,6 +39,7 @@ from kvstore.http.answers import (
     json_answer,
     key_problem,
     receipt,
+    version_lost_problem,
 )
 from kvstore.http.bodies import Headers, refuse_encoding, require_acceptable, stored_type
 from kvstore.http.conditions import (
@@ -230,6 +232,8 @@ class KeyValue:
         self, visit: Visit, wanted: ReadRequest, condition: Preconditions | None, found: FencedReadOutcome
     ) -> Answer:
         if not isinstance(found, Found):
+            if isinstance(found, VersionMissing):
+                raise version_lost_problem(self._view, wanted, found, has_session=visit.session is not None)
             raise key_problem(self._view, wanted, found)
         record, level = found.record, wanted.level
         told = receipt(self._view, level, wanted.needed, found.acks, found.replicas)

@@ -66,6 +66,8 @@ async def read_at_least(parts: Parts, coordinator: Coordinator, request: ReadReq
             return Unavailable(request.needed, 0, (), why)
         await asyncio.sleep(PAUSE_S * rounds)
         outcome = await coordinator.read(replace(request, timeout_s=deadline_s - now_s()))
+        if is_on_no_replica and not isinstance(outcome, Found):  # the last read had too little time
+            return VersionMissing(request.needed, 0, ())
     return outcome
 
 

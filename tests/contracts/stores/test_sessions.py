@@ -1,0 +1,22 @@
+"""A session on a store that has lost nothing never reports a lost version."""
+
+from __future__ import annotations
+
+from kvstore import Client, Delete, Get, Put
+
+
+def test_a_session_reads_what_it_has_written_and_deleted(db: Client, key: str) -> None:
+    session = db.session()
+    session.delete(f"{key}never")
+    assert session.get(f"{key}never") is None
+    session.txn([Delete(f"{key}neither")])
+    assert session.get(f"{key}neither") is None
+    session.txn([Put(key, "1"), Get(key)])
+    assert db.session(session.header).get(key).text == "1"
+    session.txn([Put(key, "2"), Delete(key)])
+    assert session.get(key) is None
+    for _ in range(2):
+        session.put(key, "3", idempotency_key=f"session-{key[2:-1]}")
+    assert session.get(key).text == "3"
+    db.delete(key)
+    assert session.get(key) is None
