@@ -47,9 +47,18 @@ class Acquisition:
     caller: threading.Thread | asyncio.Task[Any] | None
     is_block: bool = False
     keeper: LeaseKeeper | None = None
-    task: asyncio.Task[Any] | None = None
-    """The task that is waiting for the lock, until the wait ends."""
+    waiting: asyncio.Timeout | None = None
+    """Set while it waits for the lock. Making this timeout expire ends the wait."""
+    loop: asyncio.AbstractEventLoop | None = None
+    wait_ended: asyncio.Event = field(default_factory=asyncio.Event)
     pid: int = field(default_factory=os.getpid)
+
+    async def end_wait(self) -> None:
+        """End the wait for the lock, if there is one, and return when the waiting call has cleaned up."""
+        if self.waiting is not None and self.loop is asyncio.get_running_loop():
+            if not self.waiting.expired():
+                self.waiting.reschedule(0)
+            await self.wait_ended.wait()
 
     def is_used_by_another_than(self, other: Acquisition) -> bool:
         """Return whether this acquisition belongs to a thread or task that still runs, and is not `other`'s caller."""
@@ -162,7 +171,9 @@ class AsyncHold:
         await self._release()
 
     async def abandon(self) -> None:
-        """Stop renewing the lock, and let a release that is under way finish. The client calls this when it closes."""
+        """End the wait and the renewals, and let a release finish. The client calls this when it closes."""
+        if self._current is not None:
+            await self._current.end_wait()
         if (keeper := self._keeper) is not None:
             keeper.stop()
             await keeper.stopped()
@@ -173,21 +184,25 @@ class AsyncHold:
     async def _acquire(self, acquisition: Acquisition) -> None:
         self._refuse_if_in_use(acquisition)
         lost, self._current = self._keeper, acquisition
-        acquisition.task = asyncio.current_task()
+        acquisition.loop = asyncio.get_running_loop()
         try:
-            if lost is not None:
-                lost.stop()
-            store = await self._opened()
-            await self._wait_for_release()
-            if lost is not None and not lost.is_refused and not lost.is_inherited:
-                await self._discard(store, lost.lease)  # the store may count the old lease for longer than we did
-            acquisition.keeper = await self._wait_for_grant(store)
-        except BaseException:
+            async with asyncio.timeout(None) as acquisition.waiting:
+                if lost is not None:
+                    lost.stop()
+                store = await self._opened()
+                await self._wait_for_release()
+                if lost is not None and not lost.is_refused and not lost.is_inherited:
+                    await self._discard(store, lost.lease)  # the store may count the old lease for longer than we did
+                acquisition.keeper = await self._wait_for_grant(store)
+        except BaseException as error:
             if self._current is acquisition:
                 self._current = None
+            if isinstance(error, TimeoutError) and acquisition.waiting is not None and acquisition.waiting.expired():
+                raise RuntimeError(f"this client is closed, which ended the wait for {self.name!r}") from None
             raise
         finally:
-            acquisition.task = None
+            acquisition.waiting = None
+            acquisition.wait_ended.set()
         if acquisition.is_block:
             self._block = acquisition
         acquisition.keeper.start()
@@ -196,7 +211,7 @@ class AsyncHold:
         current, block = self._current, self._block
         if self.is_held:
             problem = "is held by this object already"
-        elif current is not None and current.task is not None and current.pid == new.pid:
+        elif current is not None and current.waiting is not None and current.pid == new.pid:
             problem = "is being acquired through this object already"
         elif block is not None and block.pid == new.pid and (new.is_block or block.caller is not new.caller):
             problem = "is in use by a `with` block of this object that has not ended"
@@ -244,9 +259,7 @@ class AsyncHold:
 
     async def _undo(self, acquisition: Acquisition) -> None:
         """Leave nothing of an acquisition whose thread was interrupted. Other acquisitions are not affected."""
-        if acquisition.task is not None:
-            acquisition.task.cancel()
-            await asyncio.wait([acquisition.task])
+        await acquisition.end_wait()
         if self._block is acquisition:
             await self._exit_block(acquisition)
         elif self._current is acquisition:

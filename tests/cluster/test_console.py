@@ -134,8 +134,14 @@ def test_the_first_page_leads_to_the_slow_node_the_stuck_lock_and_the_odd_key(pa
     put(cluster, "price", b"new", w="quorum")
     cluster.heal()
     put(cluster, "healed", b"")
-    wish = {"owner": MARKUP, "ttl": "10m"}
-    wait_until(lambda: ask(cluster, "POST", "/v1/locks/nightly", wish).status == 201, "the lock")
+    wish, answers = {"owner": MARKUP, "ttl": "10m"}, []
+
+    def is_granted() -> bool:
+        answers.append(ask(cluster, "POST", "/v1/locks/nightly", wish))
+        return answers[-1].status == 201
+
+    wait_until(is_granted, "the lock")
+    token = answers[-1].json()["token"]
     cluster.change([("n1", "n2"), ("n2", "n1"), ("n2", "n3"), ("n3", "n2")], delay_s=0.06)
     with closing(HTTPConnection(cluster.http_address("n1"))) as waiter:
         waiter.request("POST", "/v1/locks/nightly", json.dumps({"owner": "worker-8", "wait": "10m"}), AS_ROOT)
@@ -152,6 +158,10 @@ def test_the_first_page_leads_to_the_slow_node_the_stuck_lock_and_the_odd_key(pa
         expect(page.get_by_role("link", name="price")).to_be_focused()
         follow(page, "nightly")
         expect(card(page, "nightly").locator("tbody tr")).to_contain_text([MARKUP, "1. worker-8"])
+
+        ask(cluster, "PUT", "/v1/locks/nightly", {"token": token})
+        follow(page, "Overview")
+        expect(card(page, "Clients wait for 1 lock")).to_contain_text("renews its lease on time")
     cluster.heal()
 
 

@@ -5,8 +5,12 @@ import { address, badge, card, field, form, h, input, link, literal, note, p, ta
 import { count, duration, number, secondsOf } from "./format.js";
 import { live } from "./live.js";
 
-/** A lock looks stuck when somebody has waited for so long, and it has not changed hands meanwhile. */
+/** A lock can only be stuck once somebody has waited this long for the same holders. */
 const STUCK_S = 5;
+/** Clients renew after a third of the lease. With less than this share left, a renewal is overdue. */
+const OVERDUE_SHARE = 0.4;
+/** With a lease this long, a dead holder would look healthy for minutes, so it has to have renewed once. */
+const LONG_LEASE_S = 300;
 const ASKED_MAX = 10_000;
 const SHOWN_MAX = 100;
 const FINDINGS_MAX = 3;
@@ -16,7 +20,13 @@ function standstill({ waiters, waiting, holders }) {
   return waiters ? Math.min(waiting[0]?.waited ?? Infinity, ...holders.map((one) => one.held_for)) : -1;
 }
 
-const isStuck = (lock) => standstill(lock) >= STUCK_S;
+/** Whether the holder may be dead. A leader that renews on time is healthy, however long its standbys wait. */
+function isSilent({ lease, expires_in, renewals }) {
+  const whole = secondsOf(lease);
+  return (expires_in !== null && expires_in < whole * OVERDUE_SHARE) || (!renewals && whole >= LONG_LEASE_S);
+}
+
+const isStuck = (lock) => standstill(lock) >= STUCK_S && lock.holders.some(isSilent);
 const isLineUnknown = (lock) => lock.expires_in === null;
 
 /** The locks that are held, the most suspect first, and a sentence about how many they are. */
@@ -28,7 +38,7 @@ async function held(prefix) {
     locks.push(...page.locks);
     after = page.next;
   }
-  locks.sort((a, b) => standstill(b) - standstill(a) || a.holders[0].fence - b.holders[0].fence);
+  locks.sort((a, b) => isStuck(b) - isStuck(a) || standstill(b) - standstill(a) || a.holders[0].fence - b.holders[0].fence);
   return { locks, extent: `${count(locks.length, "lock")} held${after ? ", and more that were not looked at" : ""}.` };
 }
 
@@ -38,8 +48,8 @@ export async function lockFindings() {
   const named = wanted.length ? (stuck.length ? stuck : wanted).slice(0, FINDINGS_MAX) : locks.slice(0, 1);
   const body = [named.map(finding), note(extent), p(link("locks", {}, "Who holds and who waits"))];
   if (stuck.length) return card("bad", `${count(stuck.length, "lock")} may be stuck`, body);
-  if (wanted.length) return card("warn", `Clients wait for ${count(wanted.length, "lock")}`, body);
   if (locks.some(isLineUnknown)) return card("warn", "Not all nodes say who waits", body);
+  if (wanted.length) return card("good", `Clients wait for ${count(wanted.length, "lock")}`, body);
   return card("good", "Nobody waits for a lock", body);
 }
 
@@ -48,6 +58,7 @@ function finding({ name, holders: [holder], waiting: [first], waiters }) {
   return p(
     link("locks", { prefix: name }, literal(name)),
     [" has been held by ", literal(holder.owner), ` for ${duration(holder.held_for)}.`],
+    holder.renewals > 0 && !isSilent(holder) && " The holder renews its lease on time.",
     waiters > 0 && [" Waiting: ", who, "."],
   );
 }
@@ -87,6 +98,6 @@ function lockCard(lock) {
     lock.waiting.length > 0 && table(["Waiter", "Has waited", "At node"], lock.waiting.map(waiter)),
     isLineUnknown(lock) && note("The node that knows who waits has not answered in time."),
     unnamed > 0 && note(`${count(unnamed, "waiter")} not named here.`),
-    isStuck(lock) && note("It passes on when its holder releases it, or is stopped and its lease runs out."),
+    isStuck(lock) && note("A holder has not renewed its lease. The lock passes on at a release, or when the lease ends."),
   );
 }

@@ -1,0 +1,156 @@
+"""Long waits, cancellation, shared objects and lost locks behave the same on every store."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import math
+import types
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+import kvstore
+from kvstore.client.over_http import locks as http_locks
+from tests.cluster.waiting import until
+from tests.contracts.stores.test_locks import in_line
+
+LONG_TTL = 3_600
+"""A stranded grant with this lease outlasts every test."""
+
+
+@types.coroutine
+def cancelled_at(coroutine, point, *, when_ready, reached):
+    """Run the coroutine, and cancel its task at the suspension with this number.
+
+    With `when_ready`, the cancellation arrives after the awaited result is ready and before the task has seen it.
+    """
+    task, resume, argument = asyncio.current_task(), coroutine.send, None
+    for number in itertools.count():
+        try:
+            awaited = resume(argument)
+        except StopIteration:
+            return
+        if number == point:
+            reached.append(point)
+            if when_ready and awaited is not None:
+                awaited.add_done_callback(lambda _: task.cancel())
+            else:
+                task.cancel()
+        try:
+            resume, argument = coroutine.send, (yield awaited)
+        except asyncio.CancelledError as error:
+            resume, argument = coroutine.throw, error
+
+
+async def use(lock):
+    async with lock:
+        await lock.renew()
+
+
+async def until_free(client, name):
+    async def is_free():
+        return await client.lock_info(name) is None
+
+    await until(is_free, f"{name} to be free")
+
+
+@pytest.mark.parametrize("when_ready", [False, True])
+@pytest.mark.parametrize("wait", [0, math.inf])
+async def test_a_cancellation_at_any_await_strands_no_grant(client, key, wait, when_ready):
+    await use(client.lock(key))
+    for point in itertools.count():
+        lock, reached = client.lock(f"{key}{point}", ttl=LONG_TTL, wait=wait, permits=2), []
+
+        async def run(lock=lock, point=point, reached=reached):
+            await cancelled_at(use(lock), point, when_ready=when_ready, reached=reached)
+
+        task = asyncio.create_task(run())
+        await asyncio.wait([task])
+        if not reached:
+            task.result()
+            break
+        assert task.cancelled(), f"the cancellation at await {point} was swallowed"
+        assert not lock.is_held
+        await use(lock)
+    assert point >= 3
+    for number in range(point):
+        await until_free(client, f"{key}{number}")
+
+
+async def test_a_waiter_that_is_cancelled_as_its_turn_comes_strands_no_grant(address, key):
+    async with kvstore.connect_async(address, timeout=30) as holder:
+        for turns in (0, 2, 8):
+            async with kvstore.connect_async(address, timeout=30) as client:
+                async with holder.lock(key, wait=20):
+                    waiter = asyncio.create_task(use(client.lock(key, ttl=LONG_TTL)))
+                    await in_line(holder, key, 1)
+                for _ in range(turns):
+                    await asyncio.sleep(0)
+                waiter.cancel()
+                await asyncio.wait([waiter])
+        await until_free(holder, key)
+
+
+async def test_waiters_keep_their_order_when_a_wait_takes_several_requests(client, key, monkeypatch):
+    elected = []
+
+    async def stand(name):
+        async with client.election(key, candidate=name):
+            elected.append(name)
+
+    async with asyncio.TaskGroup() as tasks, client.election(key, wait=86_400):
+        with monkeypatch.context() as patch:
+            patch.setattr(http_locks, "WAIT_S_MAX", 1.0)
+            tasks.create_task(stand("first"))
+            await in_line(client, key, 1)
+            with pytest.raises(kvstore.LockHeld):
+                await client.lock(key, wait=0.3).acquire()
+        tasks.create_task(stand("second"))  # it arrives during the first request of "first", and never asks again
+        with pytest.raises(kvstore.LockHeld):
+            await client.lock(key, wait=1.5).acquire()
+        await in_line(client, key, 2)
+    assert elected == ["first", "second"]
+
+
+async def lose(client, lock):
+    """Take the grant away behind the object's back, as an expired lease does."""
+    await (await client._opened()).release(lock.name, lock.token, timeout_s=None)
+    with pytest.raises(kvstore.LockLost):
+        await lock.renew()
+
+
+async def test_an_object_serves_one_task_at_a_time_and_acquires_again_after_a_loss(client, key):
+    lock = client.lock(key, permits=2)
+    first, second = await asyncio.gather(lock.acquire(), lock.acquire(), return_exceptions=True)
+    assert (first, type(second)) == (None, RuntimeError)
+    fence = lock.fence
+    await lose(client, lock)
+    with pytest.raises(RuntimeError, match="another thread or task"):
+        await asyncio.create_task(use(lock))
+    await asyncio.wait_for(lock.acquire(), 30)
+    assert lock.fence > fence
+    await lock.release()
+    assert await client.lock_info(key) is None
+
+
+def test_a_thread_cannot_use_an_object_whose_block_another_thread_has_not_left(db, key):
+    lock = db.lock(key)
+    with ThreadPoolExecutor(1) as other:
+        with lock:
+            lock.release()
+            with pytest.raises(RuntimeError, match="has not ended"):
+                other.submit(lock.acquire).result()
+        other.submit(lock.acquire).result()
+        lock.release()
+    assert db.lock_info(key) is None
+
+
+async def test_closing_the_client_ends_an_unlimited_wait(address, client, key):
+    async with client.election(key):
+        async with kvstore.connect_async(address, timeout=30) as closing:
+            standby = asyncio.create_task(closing.election(key).campaign())
+            await in_line(client, key, 1)
+        with pytest.raises(RuntimeError, match="closed"):
+            await asyncio.wait_for(standby, 30)
+        await in_line(client, key, 0)
