@@ -8,6 +8,9 @@ is signalled whole, and which no signal meant for our caller's group reaches unl
 
 At a terminal "all that it has started" can't be our group, which may hold the script that called us and the other
 ends of our pipes. There it is our descendants; the kernel hands us those whose parent ended before them.
+
+Windows has neither process groups nor signals that can be passed on. The console sends Ctrl-C to the command itself,
+and ending the command terminates it and its descendants at once.
 """
 
 from __future__ import annotations
@@ -23,7 +26,9 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
+from kvstore.cli.locking.process_trees import kill_windows_tree, running_trees
 from kvstore.node_process import dying_with
+from kvstore.systems import IS_POSIX
 
 NOT_FOUND, NOT_EXECUTABLE = 127, 126
 """What shells exit with when a command can't be started."""
@@ -39,6 +44,8 @@ class CommandProcess:
         self._process = process
         self.own_group = own_group
         """Whether it stands in a process group of its own; if not, the terminal's signals reach it without us."""
+        self._being_ended: list[int] = []
+        """On macOS, the descendants at the start of end(). They cannot be found again once their parent has exited."""
 
     @classmethod
     async def start(
@@ -54,8 +61,8 @@ class CommandProcess:
         blocked: the signals that we keep from ourselves, and that it shall not inherit so.
         stdin: what the command reads on its standard input, instead of ours.
         """
-        own_group = not in_a_terminals_foreground()
-        if not own_group:
+        own_group = IS_POSIX and not in_a_terminals_foreground()
+        if IS_POSIX and not own_group:
             _adopt_orphans()
         try:
             process = await asyncio.create_subprocess_exec(
@@ -64,7 +71,7 @@ class CommandProcess:
                 env=environment,
                 close_fds=False,  # what our caller opened for it is the command's, too; what we open is never inherited
                 process_group=0 if own_group else None,
-                preexec_fn=_in_the_child(blocked),
+                preexec_fn=_in_the_child(blocked) if IS_POSIX else None,
             )
         except OSError as error:
             raise CannotStart(command[0], error) from error
@@ -80,17 +87,24 @@ class CommandProcess:
 
     def send(self, number: signal.Signals) -> None:
         """Sends the signal to the command and all that it has started."""
-        with suppress(ProcessLookupError):
-            if self.own_group:
+        if not IS_POSIX:
+            self._terminate_on_windows()
+        elif self.own_group:
+            with suppress(ProcessLookupError, PermissionError):  # macOS raises the latter for a group of zombies
                 os.killpg(self._process.pid, number)
-                return
-        if not self.own_group:
+        else:
             for pid in self._descendants():
                 with suppress(ProcessLookupError, PermissionError):
                     os.kill(pid, number)
 
     async def end(self, grace_s: float) -> None:
         """SIGTERM, and SIGKILL for whoever is left when the grace is over."""
+        if not IS_POSIX:
+            self._terminate_on_windows()
+            await self._process.wait()
+            return
+        if sys.platform != "linux" and not self.own_group:
+            self._being_ended = self._descendants()
         self.send(signal.SIGTERM)
         self.send(signal.SIGCONT)  # one that is stopped could not heed it
         try:
@@ -115,7 +129,14 @@ class CommandProcess:
     def _descendants(self) -> list[int]:
         if sys.platform == "linux":
             return descendants(os.getpid())
-        return [self._process.pid] if self._process.returncode is None else []
+        command = [self._process.pid] if self._process.returncode is None else []
+        return running_trees([*command, *self._being_ended])
+
+    def _terminate_on_windows(self) -> None:
+        if self._process.returncode is None:
+            kill_windows_tree(self._process.pid)
+            with suppress(OSError):
+                self._process.terminate()
 
 
 class CannotStart(Exception):
@@ -180,7 +201,7 @@ def _adopt_orphans() -> None:
 def reap_orphans() -> None:
     """Collect the adopted processes that have exited, so that no zombies pile up. No command may be running."""
     with suppress(ChildProcessError):
-        while os.waitpid(-1, os.WNOHANG)[0]:
+        while IS_POSIX and os.waitpid(-1, os.WNOHANG)[0]:
             pass
 
 
@@ -196,9 +217,14 @@ def _in_the_child(blocked: Iterable[signal.Signals]) -> Callable[[], None]:
     return prepare
 
 
-PASSED_ON = (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2)
+def _signals(*names: str) -> tuple[signal.Signals, ...]:
+    """Return those of the named signals that this system has. SIGBREAK is Ctrl-Break on Windows."""
+    return tuple(getattr(signal, name) for name in names if hasattr(signal, name))
+
+
+PASSED_ON = _signals("SIGHUP", "SIGINT", "SIGQUIT", "SIGTERM", "SIGUSR1", "SIGUSR2", "SIGBREAK")
 """Those that would end us and are meant for the command."""
-_OF_THE_TERMINAL = frozenset({signal.SIGHUP, signal.SIGINT, signal.SIGQUIT})
+_OF_THE_TERMINAL = frozenset(_signals("SIGHUP", "SIGINT", "SIGQUIT", "SIGBREAK"))
 _SI_KERNEL = 0x80  # asm-generic/siginfo.h: from the kernel itself, as a terminal's are
 
 Heed = Callable[[signal.Signals, bool], None]
@@ -213,6 +239,15 @@ def take_signals(heed: Heed) -> list[signal.Signals]:
     """
     loop = asyncio.get_running_loop()
     taken = [number for number in PASSED_ON if signal.getsignal(number) != signal.SIG_IGN]
+    if not IS_POSIX:  # the event loop of Windows has no add_signal_handler
+
+        def handle(number: int, _: object) -> None:
+            with suppress(RuntimeError):  # the loop is closed: nothing is left to interrupt
+                loop.call_soon_threadsafe(heed, signal.Signals(number), number in _OF_THE_TERMINAL)
+
+        for number in taken:
+            signal.signal(number, handle)
+        return []
     if not hasattr(signal, "sigwaitinfo"):  # macOS: guess by the kind of signal
         for number in taken:
             loop.add_signal_handler(number, heed, number, number in _OF_THE_TERMINAL)

@@ -100,8 +100,8 @@ def default_owner(pid: int) -> str:
     """user@host:pid, for people who wonder who holds a lock."""
     try:
         user = getpass.getuser()
-    except (KeyError, OSError):  # a container's number without a name
-        user = str(os.getuid())
+    except (KeyError, OSError, ImportError):  # a container's user id without a name, or Windows without USERNAME
+        user = str(os.getuid()) if hasattr(os, "getuid") else "unknown"
     tail = f":{pid}"
     named = f"{user}@{socket.gethostname()}".encode("utf-8", "replace")[: OWNER_BYTES_MAX - len(tail)]
     return named.decode("utf-8", "ignore") + tail
