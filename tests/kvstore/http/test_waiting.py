@@ -91,7 +91,7 @@ async def test_who_hangs_up_is_noticed_at_once(node: Node, leave: Callable[[asyn
 async def test_a_grant_that_nobody_hears_of_is_taken_back(node: Node) -> None:
     honest = node.locks.acquire
 
-    async def blind(name: str, wish: Wish, wait_s: float, timeout_s: float, client: Client) -> AcquireOutcome:
+    async def blind(name: str, wish: Wish, wait_s: float, timeout_s: float, client: Client, *_) -> AcquireOutcome:
         left = asyncio.Event()
         client.when_gone(left.set)
         await left.wait()
