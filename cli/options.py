@@ -15,6 +15,7 @@ from click.core import ParameterSource
 
 from kvstore.cli.choices import NEARNESS, SEEN_BY_OTHERS, Choices
 from kvstore.cli.errors import GIVE_A_TOKEN
+from kvstore.cli.output import note
 from kvstore.durations import seconds_of
 
 OUTPUTS = ("table", "json")
@@ -119,13 +120,16 @@ class NewPath(click.Path):
     def convert(
         self, value: str | os.PathLike[str], param: click.Parameter | None, ctx: click.Context | None
     ) -> str | bytes | os.PathLike[str]:
-        """The path. Fails as a usage error for what can't be meant."""
-        from kvstore.settings.values import path  # noqa: PLC0415 - only who names one pays for it
+        """Return the path, and warn if it looks like a mistake. An empty path is a usage error."""
+        from kvstore.settings.values import any_path, suspicious_sign  # noqa: PLC0415 - only who names one pays for it
 
         try:
-            return super().convert(str(path(str(value))), param, ctx)
+            path = str(any_path(str(value)))
         except ValueError as wrong:
             self.fail(f"{str(value)!r} can't be used: it must be {wrong}", param, ctx)
+        if (sign := suspicious_sign(path)) is not None:
+            note(f"kvstore: {path!r} does not exist yet; check that its {sign!r} is intended")
+        return super().convert(path, param, ctx)
 
 
 def _choose_file(context: click.Context, parameter: click.Parameter, value: str | None) -> None:

@@ -9,16 +9,21 @@ from __future__ import annotations
 import json
 import math
 import operator
+import re
 from collections.abc import Callable
 from contextlib import suppress
+from enum import Enum
 from functools import partial
-from typing import Any, TypeVar
+from pathlib import PurePath
+from typing import Any, SupportsBytes, TypeVar
+from uuid import UUID
 
+import msgspec
 import orjson
 from msgspec import UNSET, UnsetType
 from msgspec.structs import asdict, replace
 
-from kvstore.client.values import Compare, Count, Fence, Fencing, Found, Operation, Put, Step, Versioned
+from kvstore.client.values import Compare, Count, Fence, Fencing, Found, Operation, Put, Step
 from kvstore.errors import BadRequest
 
 T = TypeVar("T")
@@ -27,17 +32,22 @@ S = TypeVar("S", bound=Step)
 IDEMPOTENCY_KEY_CHARACTERS_MAX = 255
 SECONDS_MAX = 999_999_999.0
 """More is as good as for ever, and nodes read no longer number."""
+_FIELD_NAMES = re.compile(":[^:]*:")
+"""Matches the names of fields in the format string of a structured buffer."""
 
 
 def bytes_of(value: object) -> bytes:
-    """The bytes of a value: text as UTF-8, and all that lends its memory, as bytearray and memoryview do."""
+    """Return the bytes of a value: text as UTF-8, an object with `__bytes__`, or a buffer such as a bytearray."""
     if isinstance(value, bytes):
         return value
     if isinstance(value, str):
         return value.encode()
+    if isinstance(value, SupportsBytes):
+        return bytes(value)
     with suppress(TypeError):
         view = memoryview(value)  # type: ignore[arg-type]
-        if view.ndim and "O" not in view.format:  # neither a single number of numpy's, nor references to objects
+        is_number = not view.ndim and hasattr(value, "__float__")  # a numpy scalar is a buffer, too
+        if not is_number and "O" not in _FIELD_NAMES.sub("", view.format):  # "O" stands for references to objects
             return bytes(view)
     raise TypeError(
         f"a value is bytes or text (str), not {type(value).__name__}; say how it becomes one, as str(number) or "
@@ -48,7 +58,7 @@ def bytes_of(value: object) -> bytes:
 def text_of(name: str, given: object) -> str:
     """A key, a name: what is text, or its bytes. Raises BadRequest for what no UTF-8 has."""
     try:
-        if isinstance(given, bytes):
+        if isinstance(given, bytes | bytearray):
             return given.decode()
         if not isinstance(given, str):
             raise TypeError(f"{name} is text (str), not {type(given).__name__}")
@@ -58,6 +68,20 @@ def text_of(name: str, given: object) -> str:
     except UnicodeEncodeError:
         raise _bad(name, "half of a surrogate pair is no character") from None
     return given
+
+
+def owner_of(name: str, given: object) -> str:
+    """Return the name of an owner or a candidate. It may also be given as a UUID or as a member of an enum."""
+    if isinstance(given, Enum):
+        given = given.value
+    return text_of(name, str(given) if isinstance(given, UUID) else given)
+
+
+def prefix_of(name: str, given: object) -> str:
+    """Return the prefix of a listing, or the key after which it starts. None, False and 0 mean the empty text."""
+    if isinstance(given, int | UUID | PurePath) and not isinstance(given, bool) and given:
+        return text_of(name, str(given))
+    return text_of(name, given or "")
 
 
 def line_of(name: str, given: object) -> str:
@@ -77,8 +101,22 @@ def seconds_of(name: str, given: object) -> float:
     return seconds
 
 
+def wait_of(given: object) -> float | None:
+    """Return how long to wait for a lock. False, or a deadline that has passed, means a single attempt."""
+    if given is None:
+        return None
+    return 0.0 if given is False else max(seconds_of("wait", given), 0.0)
+
+
+def limit_of(given: object) -> int | None:
+    """Return the most entries that a listing may have. Infinity means no limit."""
+    return None if given is None or given == math.inf else whole_of("limit", given)
+
+
 def whole_of(name: str, given: object) -> int:
-    """A number of things."""
+    """Return a whole number, which may also be written as 2.0."""
+    if isinstance(given, float) and given.is_integer():
+        return int(given)
     if isinstance(given, bool) or not hasattr(given, "__index__"):
         raise TypeError(f"{name} is a whole number (int), not {type(given).__name__}")
     return operator.index(given)
@@ -105,10 +143,13 @@ def fence_of(given: Fence | Fencing | None) -> Fence | None:
 
 
 def json_of(value: object) -> Any:
-    """What goes with a proposal, as all will be told it. Raises ValueError for NaN, which JSON lacks."""
+    """Return the value of a proposal as every reader will get it. Raises ValueError for NaN, which JSON lacks."""
     try:
-        json.dumps(value, allow_nan=False, default=lambda _: None)  # the next line would make null of NaN
-        return orjson.loads(orjson.dumps(value))
+        json.dumps(value, allow_nan=False, skipkeys=True, default=lambda _: None)  # the encoders make null of NaN
+        with suppress(TypeError):
+            return orjson.loads(orjson.dumps(value))
+        # msgspec also encodes numbers above 64 bits, keys that are not text, sets, bytes, decimals and named tuples.
+        return msgspec.json.decode(msgspec.json.encode(value))
     except TypeError as fault:
         raise TypeError(
             f"a proposal's value is what JSON has: text, numbers, True, None, lists, dictionaries by text; {fault}"
@@ -128,9 +169,9 @@ def version_of(name: str, given: object) -> str:
     """A version, or that of what was read or written."""
     if isinstance(given, str):
         return line_of(name, given)
-    if not isinstance(given, Versioned):
+    if not isinstance(version := getattr(given, "version", None), str):
         raise TypeError(f"{name} is what get() returned, or a version, not {type(given).__name__}")
-    return given.version
+    return line_of(name, version)
 
 
 def idempotency_key_of(name: str, given: object) -> str:
@@ -149,7 +190,7 @@ _CHECKS: dict[str, Callable[[Any], object]] = {
     "fence": fence_of,
     "ttl": partial(maybe, seconds_of, "ttl"),
     "keep_ttl": bool,
-    "content_type": partial(maybe, line_of, "content_type"),
+    "content_type": lambda given: line_of("content_type", given) if given else None,
     "by": partial(whole_of, "by"),
     "min": partial(maybe, whole_of, "min"),
     "max": partial(maybe, whole_of, "max"),

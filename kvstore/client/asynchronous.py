@@ -11,7 +11,18 @@ from functools import partial, wraps
 from typing import Any, Concatenate, ParamSpec, Self, TypeVar
 
 from kvstore.client import prefixes
-from kvstore.client.arguments import checked_for_batch, json_of, maybe, seconds_of, text_of, whole_of
+from kvstore.client.arguments import (
+    checked_for_batch,
+    json_of,
+    limit_of,
+    maybe,
+    owner_of,
+    prefix_of,
+    seconds_of,
+    text_of,
+    wait_of,
+    whole_of,
+)
 from kvstore.client.keys import AsyncKeys, AsyncSession, told
 from kvstore.client.lease_keeper import Clock
 from kvstore.client.locking import AsyncElection, AsyncHold, AsyncLock
@@ -132,9 +143,9 @@ class AsyncClient(AsyncKeys):
         """
         return Pages(
             self._opened,
-            maybe(text_of, "prefix", prefix) or "",
-            maybe(text_of, "after", after),
-            maybe(whole_of, "limit", limit),
+            prefix_of("prefix", prefix),
+            prefix_of("after", after) or None,
+            limit_of(limit),
             self._terms(consistency, timeout, r=r),
             values=values,
         )
@@ -235,12 +246,12 @@ class AsyncClient(AsyncKeys):
         for it, in seconds; None is 10 minutes, 0 tries once, and math.inf waits without limit. permits: how many may
         hold it at once. Create one object for each thread or task.
         """
-        name, owner = text_of("a lock's name", name), maybe(text_of, "owner", owner)
+        name, owner = text_of("a lock's name", name), maybe(owner_of, "owner", owner)
         return self._hold(AsyncLock, name, owner, ttl, wait, permits)
 
     async def locks(self, prefix: str = "", *, timeout: float | None = None) -> LockInfos:
         """The locks with this prefix that somebody holds."""
-        prefix, timeout_s = maybe(text_of, "prefix", prefix) or "", maybe(seconds_of, "timeout", timeout)
+        prefix, timeout_s = prefix_of("prefix", prefix), maybe(seconds_of, "timeout", timeout)
         return await (await self._opened()).locks(prefix, timeout_s=timeout_s)
 
     async def lock_info(self, name: str, *, timeout: float | None = None) -> LockInfo | None:
@@ -250,7 +261,7 @@ class AsyncClient(AsyncKeys):
 
     async def vote(self, name: str, candidate: str, value: Any = None, *, timeout: float | None = None) -> Decision:
         """Proposes a candidate, with JSON that goes with it. The first proposal wins, and all are told the same."""
-        name, candidate = text_of("a vote's name", name), text_of("a candidate", candidate)
+        name, candidate = text_of("a vote's name", name), owner_of("a candidate", candidate)
         value, timeout_s = json_of(value), maybe(seconds_of, "timeout", timeout)
         return await (await self._opened()).propose(name, candidate, value, timeout_s=timeout_s)
 
@@ -266,7 +277,7 @@ class AsyncClient(AsyncKeys):
 
         A candidate waits without limit, unless `wait` gives a number of seconds.
         """
-        name, candidate = text_of("an election's name", name), maybe(text_of, "a candidate", candidate)
+        name, candidate = text_of("an election's name", name), maybe(owner_of, "a candidate", candidate)
         return self._hold(AsyncElection, name, candidate, ttl, wait)
 
     # ---------------------------------------------------------------------------------------------------------------
@@ -293,7 +304,7 @@ class AsyncClient(AsyncKeys):
     def _hold(
         self, kind: type[Hold], name: str, owner: str | None, ttl: float, wait: float | None, permits: int = 1
     ) -> Hold:
-        ttl_s, wait_s, permits = seconds_of("ttl", ttl), maybe(seconds_of, "wait", wait), whole_of("permits", permits)
+        ttl_s, wait_s, permits = seconds_of("ttl", ttl), wait_of(wait), whole_of("permits", permits)
         hold = kind(self._opened, name, owner, ttl_s=ttl_s, wait_s=wait_s, permits=permits, clock=self._clock)
         self._holds.add(hold)
         return hold

@@ -202,9 +202,11 @@ def test_a_file_is_made_under_the_name_that_is_meant(tmp_path: Path) -> None:
     assert Cli([])("vote", "x", "y", "--file", f'"{tmp_path}/app.db" ').code == ExitCode.DONE
     assert (tmp_path / "app.db").exists()
 
-    refused = Cli([])("vote", "x", "y", "--file", "$HOME/app.db")
-    assert refused.code == ExitCode.USAGE
-    assert "'$HOME/app.db' can't be used" in refused.err
+    for name, sign in {"notes #1.db": "#", "a{1}.db": "{", "a$b.db": "$", "a\\b?c%20.db": "\\"}.items():
+        made = Cli([])("vote", "x", "y", "--file", str(tmp_path / name))
+        assert (made.code, (tmp_path / name).exists()) == (ExitCode.DONE, True)
+        assert f"check that its {sign!r} is intended" in made.err
+    assert Cli([])("vote", "x", "y", "--file", '""').code == ExitCode.USAGE
 
 
 def test_a_variable_that_is_no_setting_is_named_by_the_node() -> None:

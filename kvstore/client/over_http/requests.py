@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import secrets
 from base64 import b64encode
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any
 from urllib.parse import quote
 
 import msgspec
+import orjson
 
 from kvstore import paths
 from kvstore.client.arguments import bytes_of
@@ -25,6 +26,8 @@ JSON = {"Content-Type": "application/json"}
 _CONTROL_BYTES = bytes(set(range(32)) - set(b"\b\t\n\f\r"))
 """JSON writes each of these as six bytes."""
 _SHORT_VALUE_BYTES = 1_024
+_OLDER_BODY_BYTES_MAX = 16 << 20
+"""The largest batch body that older nodes accept."""
 _ROUTES = {
     Get: ("GET", paths.KEYS),
     Put: ("PUT", paths.KEYS),
@@ -92,13 +95,24 @@ def _conditions(operation: Step) -> dict[str, str]:
     return headers
 
 
-def operation_json(operation: Step) -> dict[str, Any]:
+def batch_body(operations: Sequence[Step]) -> bytes:
+    """Encode a batch. A node fingerprints the body, so it is the same as an older client's wherever that one fits."""
+    body = orjson.dumps({"operations": [*map(operation_json, operations)]})
+    if b'"value_base64"' not in body:
+        return body
+    if len(body) > _OLDER_BODY_BYTES_MAX:  # the older encoding is never shorter
+        return body
+    older = orjson.dumps({"operations": [operation_json(one, value_members) for one in operations]})
+    return older if len(older) <= _OLDER_BODY_BYTES_MAX else body
+
+
+def operation_json(operation: Step, encode: Callable[[bytes], dict[str, str]] | None = None) -> dict[str, Any]:
     """An operation as batches and transactions have it."""
     told: dict[str, Any] = {"op": type(operation).__name__.lower(), "key": operation.key, **_particulars(operation)}
     if not isinstance(operation, Get | Delete) and operation.ttl is not None:
         told["ttl"] = duration_text(operation.ttl)
     if isinstance(operation, Put | Append | GetSet):
-        told |= _shortest_members(bytes_of(operation.value))
+        told |= (encode or _shortest_members)(bytes_of(operation.value))
         if operation.content_type is not None:
             told["content_type"] = operation.content_type
     if not isinstance(operation, Get):
@@ -113,11 +127,14 @@ def operation_json(operation: Step) -> dict[str, Any]:
 
 def _shortest_members(value: bytes) -> dict[str, str]:
     """Encode a value for JSON. Text with many control characters, such as zero bytes, is shorter in base64."""
-    if len(value) > _SHORT_VALUE_BYTES:
-        escape_bytes = 5 * (len(value) - len(value.translate(None, _CONTROL_BYTES)))
-        if escape_bytes > len(value) // 3:
-            return {"value_base64": b64encode(value).decode()}
+    if len(value) > _SHORT_VALUE_BYTES and _escape_bytes(value) > len(value) // 3:
+        return {"value_base64": b64encode(value).decode()}
     return value_members(value)
+
+
+def _escape_bytes(value: bytes) -> int:
+    """Return the bytes that JSON adds for the control characters in this value, if it is text."""
+    return 5 * (len(value) - len(value.translate(None, _CONTROL_BYTES)))
 
 
 def _particulars(step: Step) -> dict[str, int | str]:

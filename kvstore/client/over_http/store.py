@@ -11,6 +11,7 @@ from typing import Any
 from urllib.parse import quote
 from weakref import WeakKeyDictionary
 
+import msgspec
 import orjson
 from msgspec import convert
 
@@ -25,8 +26,8 @@ from kvstore.client.over_http.locks import HttpLocks
 from kvstore.client.over_http.nodes import Nodes, Request, refuses_key
 from kvstore.client.over_http.requests import (
     JSON,
+    batch_body,
     keyed,
-    operation_json,
     query_of,
     request_of,
     transaction_of,
@@ -74,6 +75,7 @@ class HttpStore:
             routing=self._routing,
             idempotent=self._idempotent,
             may_repeat=self._may_repeat,
+            is_patient=self._nodes.is_patient,
         )
         return made_so, (self._endpoints, self._credentials)
 
@@ -161,7 +163,7 @@ class HttpStore:
     async def batch(self, operations: Sequence[values.Operation], terms: Terms) -> Results:
         """One result for each, in order."""
         reads = [isinstance(operation, values.Get) for operation in operations]
-        body = orjson.dumps({"operations": [operation_json(operation) for operation in operations]})
+        body = batch_body(operations)
         request = Request("POST", BATCH, query_of(terms), JSON, body, may_repeat=all(reads))
         # No random key where it reads: up to 16 MiB of values would be kept with its answer.
         return await self._noted(request, terms, partial(_results_of, operations), by_itself=not any(reads))
@@ -217,7 +219,7 @@ class HttpStore:
 
     async def propose(self, name: str, candidate: str, value: Any, *, timeout_s: float | None) -> values.Decision:
         """Decides the vote if nobody has. Proposing the same again after a lost answer does no harm."""
-        body = orjson.dumps({"candidate": candidate, "value": value})
+        body = msgspec.json.encode({"candidate": candidate, "value": value})  # orjson has no numbers above 64 bits
         request = Request("POST", _path("votes", name), {}, JSON, body, may_repeat=True)
         return await self._answered(request, timeout_s, answers.decision_of)
 

@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import array
-import ctypes
 import datetime
 from collections.abc import Callable, Iterator
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -21,7 +19,7 @@ def db(tmp_path_factory: pytest.TempPathFactory) -> Iterator[kvstore.Client]:
         yield opened
 
 
-NO_VALUES = [None, 5, True, 1.5, [1, 2], {"a": 1}, Path("a"), datetime.date(2026, 1, 1), ctypes.c_int(5)]
+NO_VALUES = [None, 5, True, 1.5, [1, 2], {"a": 1}, datetime.date(2026, 1, 1)]
 AS_VALUES: list[Callable[[Any, Any], Any]] = [
     lambda db, value: db.put("k", value),
     lambda db, value: db.batch([Put("other", "v"), Put("k", value)]),
@@ -58,8 +56,8 @@ WRONG: dict[str, tuple[str, Callable[[Any], Any]]] = {
     "no key": ("a key is text", lambda db: db.delete(None)),
     "key in a batch": ("a key is text", lambda db: db.batch([Put("a", "v"), Get(5)])),
     "no operation": ("a Put, a Get or a Delete", lambda db: db.batch([("put", "k", "v")])),
-    "prefix": ("prefix is text", lambda db: list(db.list(5))),
-    "after": ("after is text", lambda db: list(db.list(after=5))),
+    "prefix": ("prefix is text", lambda db: list(db.list([5]))),
+    "after": ("after is text", lambda db: list(db.list(after=[5]))),
     "limit": ("limit is a whole number", lambda db: list(db.list(limit="5"))),
     "ttl of text": ("ttl is a number of seconds", lambda db: db.put("k", "v", ttl="5")),
     "ttl of a truth value": ("ttl is a number of seconds", lambda db: db.put("k", "v", ttl=True)),
@@ -78,11 +76,10 @@ WRONG: dict[str, tuple[str, Callable[[Any], Any]]] = {
     "lock's ttl": ("ttl is a number", lambda db: db.lock("l", ttl=None)),
     "lock's wait": ("wait is a number", lambda db: db.lock("l", wait="1m")),
     "lock's permits": ("permits is a whole number", lambda db: db.lock("l", permits=1.5)),
-    "locks": ("prefix is text", lambda db: db.locks(5)),
+    "locks": ("prefix is text", lambda db: db.locks([5])),
     "lock_info": ("a lock's name is text", lambda db: db.lock_info(None)),
     "candidate": ("a candidate is text", lambda db: db.vote("v", 5)),
-    "proposal of bytes": ("what JSON has", lambda db: db.vote("v", "me", b"bytes")),
-    "proposal of a set": ("what JSON has", lambda db: db.vote("v", "me", {"a": {1, 2}})),
+    "proposal of an object": ("what JSON has", lambda db: db.vote("v", "me", {"a": object()})),
     "vote's name": ("a vote's name is text", lambda db: db.vote_result(5)),
     "timeout of a client": ("timeout is a number", lambda _: kvstore.connect("h:1", timeout="5")),  # type: ignore[arg-type]
     "timeout of a file": ("timeout is a number", lambda _: kvstore.open("app.db", timeout=None)),  # type: ignore[arg-type]

@@ -19,6 +19,7 @@ from pathlib import Path
 import pytest
 
 import kvstore
+from kvstore.client.over_http.store import HttpStore
 from tests.kvstore.client.misbehaving import (
     GRANTED,
     UNAVAILABLE,
@@ -283,6 +284,13 @@ assert [held.name for held in client.locks()] == ["l"]
 lock.release()
 """
     run_quietly(FORKS.replace("OPEN", f"kvstore.open({str(tmp_path / 'app.db')!r})") + locked)
+
+
+async def test_a_store_that_asks_each_node_once_still_does_so_after_pickling(serve: Serve) -> None:
+    node = Node(UNAVAILABLE, VALUE)
+    async with kvstore.AsyncClient(pickle.loads(pickle.dumps(HttpStore(serve(node), is_patient=False)))) as client:
+        with pytest.raises(kvstore.QuorumUnavailable):
+            await client.get("k")
 
 
 def test_a_client_is_handed_to_a_process_that_does_not_fork(serve: Serve, tmp_path: Path) -> None:
