@@ -206,7 +206,9 @@ class Keys(ABC):
         *,
         fence: Fence | Fencing | None = None,
         ttl: float | None = None,
+        keep_ttl: bool = False,
         content_type: str | None = None,
+        keep_content_type: bool = False,
         timeout: float = UPDATE_S,
     ) -> Written | None:
         """See AsyncKeys. The function runs in the caller's thread."""
@@ -223,7 +225,8 @@ class Keys(ABC):
                         if_match=found,
                         fence=fence,
                         ttl=ttl,
-                        content_type=content_type,
+                        keep_ttl=keep_ttl,
+                        content_type=found.content_type if keep_content_type and found is not None else content_type,
                         consistency="strong",
                     )
             except VersionMismatch as error:

@@ -174,7 +174,9 @@ class AsyncKeys(ABC):
         *,
         fence: Fence | Fencing | None = None,
         ttl: float | None = None,
+        keep_ttl: bool = False,
         content_type: str | None = None,
+        keep_content_type: bool = False,
         timeout: float = UPDATE_S,
     ) -> Written | None:
         """Writes what the function makes of the key's value, as one step: nobody else's write is lost. Always strong.
@@ -182,6 +184,10 @@ class AsyncKeys(ABC):
         function: told what get() returns, it returns the new value, or None to leave the key as it is; then so does
         this. It is called anew each time that another wrote in between, so it should do nothing else. timeout: for all
         tries together; then VersionMismatch says that it was given up.
+
+        As with put(), the new value has only the `ttl` and `content_type` given here. With keep_ttl it expires when the
+        old value would have, and with keep_content_type it has the old value's type. `ttl` and `content_type` then
+        apply only if the key did not exist.
         """
         tries = Tries(timeout)
         while True:
@@ -196,7 +202,8 @@ class AsyncKeys(ABC):
                         if_match=found,
                         fence=fence,
                         ttl=ttl,
-                        content_type=content_type,
+                        keep_ttl=keep_ttl,
+                        content_type=found.content_type if keep_content_type and found is not None else content_type,
                         consistency="strong",
                     )
             except VersionMismatch as error:

@@ -1,0 +1,30 @@
+"""update() can keep the time to live and the content type of the value that it replaces."""
+
+from __future__ import annotations
+
+KEEP = {"keep_ttl": True, "keep_content_type": True}
+
+
+def longer(found):
+    return "x" if found is None else found.text + "x"
+
+
+def test_update_keeps_the_ttl_and_the_content_type_when_asked_to(db, key):
+    for ttl, content_type in ((600, "text/csv"), (9_000, "text/html")):  # only the first call creates the key
+        db.update(key, longer, ttl=ttl, content_type=content_type, **KEEP)
+    found = db.get(key)
+    assert (found.text, found.content_type) == ("xx", "text/csv")
+    assert 0 < found.expires_in <= 601
+    db.update(key, longer)
+    found = db.get(key)
+    assert (found.text, found.content_type, found.expires_in) == ("xxx", "application/octet-stream", None)
+
+
+async def test_the_asynchronous_update_keeps_each_of_them_separately(client, key):
+    await client.put(key, "x", ttl=600, content_type="text/csv")
+    await client.update(key, longer, keep_ttl=True, content_type="text/html")
+    found = await client.get(key)
+    assert (found.content_type, 0 < found.expires_in <= 601) == ("text/html", True)
+    await client.update(key, longer, keep_content_type=True)
+    found = await client.get(key)
+    assert (found.text, found.content_type, found.expires_in) == ("xxx", "text/html", None)
