@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Iterable
 from datetime import UTC, datetime
 
 from kvstore import errors
@@ -62,16 +63,21 @@ def refusal_of(outcome: Conflict | BadFence, done: str, condition: Condition = A
     return errors.VersionMismatch(detail, version=version)
 
 
-def refusal_of_edit(edit: Edit, why: Conflict | Unsuitable) -> errors.NotApplied:
+def verb_of(edits: Iterable[Edit]) -> str:
+    """Return the verb for "nothing was ..." in an error about a transaction of these edits."""
+    return "written" if any(edit.writes for edit in edits) else "read"
+
+
+def refusal_of_edit(edit: Edit, why: Conflict | Unsuitable, done: str = "written") -> errors.NotApplied:
     """Of an edit, alone or in a transaction."""
     if isinstance(why, Conflict):
-        return refusal_of(why, "written", edit.condition)
+        return refusal_of(why, done, edit.condition)
     version = None if why.version is None else version_text(why.version)
     match why.reason:
         case "not-found":
             return errors.NotFound("The key has no value that could live longer; nothing was written.", version=None)
         case "value-mismatch":
-            detail = "The key has another value, or none; nothing was written. Read it, and decide anew."
+            detail = f"The key has another value, or none; nothing was {done}. Read it, and decide anew."
             return errors.ValueMismatch(detail, version=version)
         case "not-a-number":
             detail = "The value is no whole number in decimal digits; nothing was written. Put one there, or delete it."

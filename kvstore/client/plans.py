@@ -23,10 +23,10 @@ from kvstore.cluster.protocol import edits
 from kvstore.cluster.protocol.changes import OLDEST, highest_seen
 from kvstore.cluster.protocol.messages import KEY_BYTES_MAX
 from kvstore.cluster.requests import ALWAYS, BadFence, Condition, ConditionKind, Conflict, Fence
-from kvstore.errors import KIND_OF_CODE, BadRequest, KvstoreError, NotApplied
+from kvstore.errors import KIND_OF_CODE, KvstoreError, NotApplied
 from kvstore.storage.ballot import NONE, parse_version, version_text
 from kvstore.storage.record import Record
-from kvstore.told import expires_in_s, refusal_of, refusal_of_edit, rfc3339
+from kvstore.told import expires_in_s, refusal_of, refusal_of_edit, rfc3339, verb_of
 
 _NOTHING = Record(OLDEST, OLDEST, False, None)
 """With a version, which a row needs that only remembers a fence."""
@@ -158,14 +158,14 @@ def run(planned: Sequence[Planned], moment: Moment) -> tuple[list[Any], dict[byt
         _, edit, place = planned[checked.place]
         return [_at(place, refusal_of_edit(edit, checked.why))], {}
     changed: dict[bytes, Record] = {}
-    results = []
+    results, done = [], verb_of(one.edit for one in planned)
     for key, edit, place in planned:
         base = changed.get(key) or stored(key)
-        if edit.fence and (refusal := never_granted(moment.lock(edit.fence.lock), base, edit.fence, "written")):
+        if edit.fence and (refusal := never_granted(moment.lock(edit.fence.lock), base, edit.fence, done)):
             return [_at(place, refusal)], {}
         ran = edits.run([replace(edit, now_ms=moment.now_ms)], base, moment.version)
         if isinstance(ran, edits.Failed):
-            return [_at(place, refusal_of_edit(edit, ran.why))], {}
+            return [_at(place, refusal_of_edit(edit, ran.why, done))], {}
         (edited,) = ran.results
         if ran.record != base:
             changed[key] = ran.record
@@ -229,9 +229,3 @@ def unpacked(kept: Any) -> object:
         case dict():
             return msgspec.convert(kept, values.Value if "value" in kept else values.Written)
     return kept
-
-
-def key_reused() -> BadRequest:
-    """Of a call that is not the one which the key first came with."""
-    detail = "This idempotency key came with another call, and nothing was done. Give each call one of its own."
-    return BadRequest(detail, code="idempotency-key-reused")

@@ -29,7 +29,9 @@ from kvstore.cluster.requests import WriteRequest
 from kvstore.embedded import entries, repeats, watching
 from kvstore.embedded.entries import Expired, storage_error
 from kvstore.embedded.file_register import Attempts, FileRegister, LeaseTimes, LockRegister, Wait, era_of_host
-from kvstore.errors import KvstoreError, LockHeld, OutcomeUnknown
+from kvstore.errors import KvstoreError, LockHeld, OutcomeUnknown, Unavailable
+from kvstore.idempotency import fingerprints, legacy
+from kvstore.idempotency.fingerprints import Fingerprints
 from kvstore.limits import LIST_LIMIT_MAX
 from kvstore.storage.engine import StorageError
 from kvstore.storage.shared_file.file import SharedFile
@@ -44,6 +46,8 @@ TOKEN_BYTES = 24
 GIVE_UP_S = 5.0
 """For leaving a lock's line behind the back of a call that was cancelled."""
 LOCKS_PAGE = 1_000
+LOOKUP_S = 0.25
+"""The time for reading an idempotency record after a write has failed."""
 
 
 class FileStore:
@@ -88,7 +92,7 @@ class FileStore:
     async def read(self, what: values.Get, terms: Terms) -> values.Value | None:
         """The value; None where there is none."""
         wanted = Wanted(what.key, terms)
-        (found,) = await self._carried_out([entries.step_of(what, entries.level_of(terms))], terms)
+        (found,) = await self._carried_out(what, terms)
         if isinstance(found, KvstoreError):
             raise found
         assert not isinstance(found, values.Written)
@@ -103,7 +107,7 @@ class FileStore:
         if isinstance(what, values.Put) and what.keep_ttl:
             (written,) = await self.txn([], [what], terms)
         else:
-            (written,) = await self._carried_out([entries.step_of(what, entries.level_of(terms))], terms)
+            (written,) = await self._carried_out(what, terms)
         if isinstance(written, KvstoreError):
             raise written
         assert isinstance(written, values.Written)
@@ -119,7 +123,11 @@ class FileStore:
         checks.require_strong("change that depends on the value", entries.level_of(terms), "written")
         planned = plans.plan(compare, steps)
         is_read = not any(one.edit.writes for one in planned)
-        results = await self._once(planned, partial(entries.transact, planned), terms, is_read=is_read)
+
+        def identify() -> Fingerprints:
+            return Fingerprints(fingerprints.of_edits(one[:2] for one in planned), legacy.file_transaction(planned))
+
+        results = await self._once(identify, partial(entries.transact, planned), terms, is_read=is_read)
         if results and isinstance(results[0], KvstoreError):
             raise results[0]
         note_in_session(terms, results)
@@ -134,7 +142,11 @@ class FileStore:
         """Deletes a page, within one transaction."""
         entries.level_of(terms)
         bounds = plans.bounds(prefix, after)
-        deleted, following = await self._once(bounds, partial(entries.delete_page, *bounds), terms)
+
+        def identify() -> Fingerprints:
+            return Fingerprints(fingerprints.of_prefix_delete(*bounds), legacy.file_prefix_delete(*bounds))
+
+        deleted, following = await self._once(identify, partial(entries.delete_page, *bounds), terms)
         return deleted, following
 
     async def page(self, prefix: str, after: str | None, limit: int, terms: Terms, *, with_values: bool) -> values.Page:
@@ -153,22 +165,42 @@ class FileStore:
 
     async def batch(self, operations: Sequence[values.Operation], terms: Terms) -> Results:
         """One result for each, in order, within one transaction."""
-        return await self._carried_out(entries.steps_of(operations, entries.level_of(terms)), terms)
+        steps = entries.steps_of(operations, entries.level_of(terms))
+        return await self._run_steps(steps, partial(fingerprints.of_batch, operations), terms)
 
-    async def _carried_out(self, steps: Sequence[entries.Step], terms: Terms) -> Results:
+    async def _carried_out(self, operation: values.Operation, terms: Terms) -> Results:
+        level = entries.level_of(terms)
+        step = entries.step_of(operation, level)
+        return await self._run_steps([step], lambda: fingerprints.of_edits([plans.alone(operation, level)[:2]]), terms)
+
+    async def _run_steps(self, steps: Sequence[entries.Step], versioned: Callable[[], bytes], terms: Terms) -> Results:
         now_ms = self._clock.wall_ms()
         if not any(map(entries.may_change, steps)):
             return await self._settled(lambda file: entries.carry_out(file, steps, now_ms), terms.timeout_s)
-        is_read = not any(isinstance(step, WriteRequest) for step in steps)
         return await self._once(
-            steps, lambda file, at_ms: entries.carry_out(file, steps, at_ms), terms, is_read=is_read
+            lambda: repeats.fingerprints_of(versioned(), steps, entries.level_of(terms)),
+            lambda file, at_ms: entries.carry_out(file, steps, at_ms),
+            terms,
+            is_read=not any(isinstance(step, WriteRequest) for step in steps),
         )
 
-    async def _once(self, asked: object, work: repeats.Work, terms: Terms, *, is_read: bool = False) -> list[Any]:
+    async def _once(
+        self, identify: Callable[[], Fingerprints], work: repeats.Work, terms: Terms, *, is_read: bool = False
+    ) -> list[Any]:
         """Writes, unless that was done under the call's idempotency key."""
-        if terms.idempotency_key is not None:
-            work = partial(repeats.once, terms.idempotency_key, asked, work)
-        return await self._write(lambda file: work(file, self._clock.wall_ms()), terms.timeout_s, is_read=is_read)
+        if (key := terms.idempotency_key) is None:
+            return await self._write(lambda file: work(file, self._clock.wall_ms()), terms.timeout_s, is_read=is_read)
+        request = identify()
+        once = partial(repeats.once, key, request, work)
+        try:
+            return await self._write(lambda file: once(file, self._clock.wall_ms()), terms.timeout_s, is_read=is_read)
+        except Unavailable:  # the file is locked, read-only or full, but a record in it may still be readable
+            with suppress(StorageError):
+                if (
+                    results := await self._attempts.read(partial(repeats.recorded, key, request), LOOKUP_S)
+                ) is not None:
+                    return results
+            raise
 
     # -- locks -----------------------------------------------------------------------------------------------------
 

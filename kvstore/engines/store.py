@@ -7,6 +7,7 @@ import secrets
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from copy import copy
+from itertools import zip_longest
 from typing import Any
 from weakref import WeakValueDictionary
 
@@ -31,8 +32,10 @@ from kvstore.engines.engine import Engine, Write
 from kvstore.engines.leases import Leases
 from kvstore.engines.marks import Mark
 from kvstore.engines.reading import Listing, wall_ms
-from kvstore.engines.transactions import Transaction, is_blind, may_change
-from kvstore.errors import BadRequest, KvstoreError, LockHeld, OutcomeUnknown, Unsupported
+from kvstore.engines.transactions import Transaction, at_revision, is_blind, may_change
+from kvstore.errors import BadRequest, KvstoreError, LockHeld, OutcomeUnknown, TooLarge, Unsupported
+from kvstore.idempotency import fingerprints, legacy
+from kvstore.idempotency.fingerprints import Fingerprints
 from kvstore.told import lock_lost
 
 REVISION_MAX = 1 << 48
@@ -115,8 +118,23 @@ class EngineStore:
             except BadRequest as refusal:
                 steps.append(refusal)
         if key is not None:  # before any part: the key may have come with another call
-            await self._marked(copy(call), Mark(key, ["batch", *map(plans.packed, steps)]), [])
+            steps = await self._as_first_checked(copy(call), key, operations, steps)
         return await Batch(call, self._leases, steps, level, key, self._idempotent).results()
+
+    async def _as_first_checked(
+        self, call: Call, key: str, operations: Sequence[values.Operation], steps: list[Planned | KvstoreError]
+    ) -> list[Planned | KvstoreError]:
+        """Record which operations of a batch are refused, and return the steps of the first call with this key.
+
+        Refusals depend on the level and on the engine's settings. They also decide how the batch is split into commits,
+        and a retry finds the marks of those commits only if it is split in the same way.
+        """
+        refusals = [step if isinstance(step, KvstoreError) else None for step in steps]
+        request = Fingerprints(fingerprints.of_batch(operations), legacy.engine_batch(steps), tuple, not any(refusals))
+        first = await self._marked(call, Mark(key, request), [len(steps), *refusals] if any(refusals) else [len(steps)])
+        if not first:  # an older release recorded it, with the same refusals
+            return steps
+        return [refusal or plans.alone(one, Level.STRONG) for one, refusal in zip_longest(operations, first[1:])]
 
     async def page(self, prefix: str, after: str | None, limit: int, terms: Terms, *, with_values: bool) -> values.Page:
         """A part of the keys with this prefix."""
@@ -132,7 +150,8 @@ class EngineStore:
     async def delete_part(self, prefix: str, after: str | None, terms: Terms) -> Part:
         """Deletes a page, as a batch."""
         level, bounds, call = self._level(terms), plans.bounds(prefix, after), self._call(terms.timeout_s)
-        mark = Mark(terms.idempotency_key, bounds)
+        request = Fingerprints(fingerprints.of_prefix_delete(*bounds), legacy.engine_prefix_delete(*bounds))
+        mark = Mark(terms.idempotency_key, request)
         if mark.is_callers and (found := await call.cell(mark.key)):
             deleted, following = mark.results(found)
             return deleted, following
@@ -154,17 +173,26 @@ class EngineStore:
 
     async def _carried_out(self, planned: Sequence[Planned], terms: Terms) -> list[Any]:
         call = self._call(terms.timeout_s, is_read=not any(step.edit.writes for step in planned))
-        for step in planned:
-            await self._checked(call, step)
-        # A strong read can't fall behind, unless the engine was restored: see Wanted.
-        level = Level.STRONG if terms.session is not None or terms.at_least else self._level(terms)
-        transaction = Transaction(call, self._leases, [planned], level, self._mark(planned, terms))
-        async with self._turn(call, {key for key, edit, _ in planned if edit.writes and not is_blind(edit)}):
-            results = await transaction.results()
+        mark = self._mark(planned, terms)
+        try:
+            results = await self._committed(call, planned, mark, terms)
+        except (TooLarge, Unsupported):  # the engine's limits may have been different when the first call was applied
+            if mark is None or not mark.is_callers or (found := await call.cell(mark.key)) is None:
+                raise
+            results = at_revision(found.revision, mark.results(found))
         if results and isinstance(results[0], KvstoreError):
             raise results[0]
         note_in_session(terms, results)
         return results
+
+    async def _committed(self, call: Call, planned: Sequence[Planned], mark: Mark | None, terms: Terms) -> list[Any]:
+        for step in planned:
+            await self._checked(call, step)
+        # A strong read can't fall behind, unless the engine was restored: see Wanted.
+        level = Level.STRONG if terms.session is not None or terms.at_least else self._level(terms)
+        transaction = Transaction(call, self._leases, [planned], level, mark)
+        async with self._turn(call, {key for key, edit, _ in planned if edit.writes and not is_blind(edit)}):
+            return await transaction.results()
 
     async def _revision(self, terms: Terms) -> int:
         call = self._call(terms.timeout_s, is_read=True)
@@ -178,14 +206,14 @@ class EngineStore:
 
     def _mark(self, planned: Sequence[Planned], terms: Terms) -> Mark | None:
         if terms.idempotency_key is not None:
-            return Mark(terms.idempotency_key, planned)
+            return Mark(terms.idempotency_key, _fingerprints_of(planned))
         if not self._idempotent or not any(may_change(step.edit) for step in planned):
             return None
         for step in planned:
             match step.edit.action:
                 case edits.Get() | edits.Set(tells_old=True):  # values are not stored a second time unasked
                     return Mark()
-        return Mark(secrets.token_hex(16), planned, is_new=True)
+        return Mark(secrets.token_hex(16), _fingerprints_of(planned), is_new=True)
 
     async def _marked(self, call: Call, mark: Mark, results: list[Any]) -> list[Any]:
         """Commits the mark alone, unless it is there. The results that it holds."""
@@ -289,6 +317,10 @@ class EngineStore:
                     feature=count,
                 )
         return Level.STRONG if terms.consistency is None else checks.level(terms.consistency)
+
+
+def _fingerprints_of(planned: Sequence[Planned]) -> Fingerprints:
+    return Fingerprints(fingerprints.of_edits(step[:2] for step in planned), legacy.engine_steps(planned))
 
 
 async def _lease_of(call: Call, name: str, token: str) -> int:

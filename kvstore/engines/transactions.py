@@ -96,11 +96,11 @@ class Transaction:
                     writes.append(mark.write(results, await self._leases.for_marks(call)))
                 expected = self._expected()
                 if revision := await call.commit(expected, writes, is_traceable=mark is not None):
-                    return _at(revision, results)
+                    return at_revision(revision, results)
                 await self._look()
                 if self._expected() == expected:
                     self._leases.doubt()
-            return _at(self._cells[mark.key].revision, mark.results(self._cells[mark.key]))
+            return at_revision(self._cells[mark.key].revision, mark.results(self._cells[mark.key]))
 
     @property
     def _must_mark(self) -> bool:
@@ -168,7 +168,8 @@ class Transaction:
             yield Write(NOTE + key, msgspec.json.encode(note), lease)
 
 
-def _at(revision: int, results: list[Any]) -> list[Any]:
+def at_revision(revision: int, results: list[Any]) -> list[Any]:
+    """Fill in the version of what was written, which is the revision of the commit."""
     version = version_text(revision)
     return [
         replace(one, version=version) if isinstance(one, Written | Value) and one.version == _PENDING_TEXT else one

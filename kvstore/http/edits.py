@@ -15,8 +15,8 @@ from msgspec.structs import replace
 from kvstore import checks
 from kvstore.checks import bad
 from kvstore.cluster.levels import Level
-from kvstore.cluster.protocol.edits import Add, Append, Edit, Edited, Failed, Get, Set, Touch, Unsuitable
-from kvstore.cluster.requests import Condition, Conflict, Found, NoRoom, ReadRequest, Unavailable
+from kvstore.cluster.protocol.edits import Add, Append, Edit, Edited, Failed, Get, Set, Touch
+from kvstore.cluster.requests import BadFence, Condition, Conflict, Found, NoRoom, ReadRequest, Unavailable
 from kvstore.cluster.transactions.outcomes import (
     Ended,
     NameReused,
@@ -32,7 +32,7 @@ from kvstore.http.dispatch import Visit
 from kvstore.idempotency.fingerprints import Fingerprints
 from kvstore.paths import value_members
 from kvstore.storage.ballot import version_text
-from kvstore.told import refusal_of_edit, rfc3339
+from kvstore.told import refusal_of_edit, rfc3339, verb_of
 
 Members = dict[str, Any]
 
@@ -123,19 +123,21 @@ async def transact(
         case NoRoom() if is_optional and request.only_deletes:
             raise bad("idempotency", "there is no room to remember it, while a deletion needs none; send it without")
         case failure:
-            problem = problem_of(failure, "written", unknown=repeats.ASK_AGAIN if once else READ_FIRST)
+            done = verb_of(edit for _, edit in edits) if isinstance(failure, BadFence) else "written"
+            problem = problem_of(failure, done, unknown=repeats.ASK_AGAIN if once else READ_FIRST)
             problem.told = _receipt(visit, getattr(failure, "replicas", ()))
             raise problem
     if isinstance(answer, Failed):
-        raise _refusal(visit, edits[answer.place][1], answer.why, ended, places[answer.place])
+        raise _refusal(visit, edits, answer, ended, places[answer.place])
     if visit.session is not None:
         for (key, _), result in zip(edits, answer.results, strict=True):
             visit.session.note(key, result.origin)
     return answer.results, ended
 
 
-def _refusal(visit: Visit, edit: Edit, why: Conflict | Unsuitable, ended: Ended, place: Members) -> Problem:
-    problem = Problem.of(refusal_of_edit(edit, why))
+def _refusal(visit: Visit, edits: verdicts.Edits, failed: Failed, ended: Ended, place: Members) -> Problem:
+    why = failed.why
+    problem = Problem.of(refusal_of_edit(edits[failed.place][1], why, verb_of(edit for _, edit in edits)))
     problem.told, problem.headers = _receipt(visit, ended.replicas), REPLAYED * ended.is_replay
     if isinstance(why, Conflict) and why.turn:
         place, visit.has_waited = place | {"turn": why.turn}, True

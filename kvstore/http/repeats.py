@@ -32,7 +32,7 @@ from kvstore.http.backend import MemberState, outcome_of
 from kvstore.http.conditions import IDEMPOTENCY_KEY, IF_ABSENT
 from kvstore.http.dispatch import Visit
 from kvstore.idempotency import legacy
-from kvstore.idempotency.fingerprints import Fingerprints, Match, of_http_request
+from kvstore.idempotency.fingerprints import VERSION, Fingerprints, Match, of_http_request
 from kvstore.paths import BATCH, LISTING, RANDOM_KEY
 
 ASK_AGAIN = "It may be applied, now or later: send the same again, with the same Idempotency-Key, to find out."
@@ -71,7 +71,7 @@ def refuse_weak_auto(visit: Visit) -> None:
 def reused() -> Problem:
     """Of a key that came with another request before."""
     detail = "This Idempotency-Key came with another request, and nothing was done. Give each request one of its own."
-    return Problem("idempotency-key-reused", detail)
+    return Problem("idempotency-key-reused", detail, fingerprint_version=VERSION)
 
 
 def _still_running() -> Problem:

@@ -19,7 +19,7 @@ from msgspec import UNSET, msgpack
 from kvstore.client import values
 from kvstore.cluster.protocol.edits import Add, Append, Edit, Get, Set, Touch
 from kvstore.cluster.requests import ConditionKind
-from kvstore.errors import OutcomeUnknown
+from kvstore.errors import BadRequest, OutcomeUnknown
 from kvstore.idempotency import legacy
 from kvstore.limits import DEFAULT_CONTENT_TYPE
 
@@ -125,6 +125,15 @@ class Fingerprints(NamedTuple):
         if stored_legacy in self.other_legacy():
             return Match.SAME
         return Match.DIFFERENT if self.is_exhaustive else Match.UNSURE
+
+    def require_same(self, stored_versioned: bytes, stored_legacy: bytes) -> None:
+        """Raise BadRequest if the record belongs to another call, and OutcomeUnknown if that cannot be decided."""
+        match = self.match(stored_versioned, stored_legacy)
+        if match is Match.UNSURE:
+            raise cannot_compare()
+        if match is Match.DIFFERENT:
+            detail = "This idempotency key came with another call, and nothing was done. Give each call one of its own."
+            raise BadRequest(detail, code="idempotency-key-reused")
 
 
 def cannot_compare() -> OutcomeUnknown:

@@ -28,9 +28,9 @@ REPOSITORY = Path(__file__).parents[2]
 class MixedCluster(ClusterHarness):
     """Those that are in `old` start as the released program."""
 
-    def __init__(self, folder: Path, source: Path) -> None:
+    def __init__(self, folder: Path, source: Path, module: str = "cli") -> None:
         super().__init__(folder)
-        self._source = source
+        self._source, self._module = source, module
         self.old = set(self.names)
 
     def spawn(self, name: str) -> None:
@@ -39,7 +39,7 @@ class MixedCluster(ClusterHarness):
             return
         with self._log(name).open("ab") as log:
             process = subprocess.Popen(
-                [sys.executable, "-P", "-m", "cli", "serve", *self._arguments(name)],
+                [sys.executable, "-P", "-m", self._module, "serve", *self._arguments(name)],
                 env=clean_environment(PYTHONPATH=str(self._source)),
                 stdout=log,
                 stderr=log,
@@ -63,18 +63,23 @@ class MixedCluster(ClusterHarness):
             return client.call(method, f"/v1/cluster/{what}", content, {"Content-Type": "application/json"})
 
 
+def source_of(release: str, folder: Path) -> Path:
+    """Unpack the source of that commit below the folder, or skip the test."""
+    git, source = ["git", "-C", str(REPOSITORY)], folder / "release"
+    try:
+        subprocess.run([*git, "cat-file", "-e", f"{release}^{{commit}}"], check=True)
+    except (FileNotFoundError, subprocess.CalledProcessError):
+        pytest.skip(f"git has no commit {release} here, which is the released program")
+    source.mkdir()
+    archive = subprocess.check_output([*git, "archive", release, "cli", "cluster", "kvstore", "storage"])
+    subprocess.run(["tar", "-x", "-C", str(source)], input=archive, check=True)
+    return source
+
+
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[MixedCluster]:
     """Three nodes of the release."""
-    git, source = ["git", "-C", str(REPOSITORY)], tmp_path / "release"
-    try:
-        subprocess.run([*git, "cat-file", "-e", f"{RELEASE}^{{commit}}"], check=True)
-    except (FileNotFoundError, subprocess.CalledProcessError):
-        pytest.skip(f"git has no commit {RELEASE} here, which is the released program")
-    source.mkdir()
-    archive = subprocess.check_output([*git, "archive", RELEASE, "cli", "cluster", "kvstore", "storage"])
-    subprocess.run(["tar", "-x", "-C", str(source)], input=archive, check=True)
-    with MixedCluster(tmp_path, source) as mixed:
+    with MixedCluster(tmp_path, source_of(RELEASE, tmp_path)) as mixed:
         yield mixed
 
 

@@ -58,7 +58,7 @@ from kvstore.errors import (
     VersionLost,
 )
 from kvstore.limits import TTL_S_MIN
-from kvstore.paths import BATCH, CLUSTER, COUNT, LISTING, LIVE, RANDOM_KEY
+from kvstore.paths import APPEND, BATCH, CLUSTER, COUNT, LISTING, LIVE, RANDOM_KEY, TXN
 
 if TYPE_CHECKING:  # placement brings the engines with it, and a command that sends one request needs neither
     from kvstore.routing.route import Destination
@@ -487,6 +487,9 @@ class _Tries:
         may_go_on = isinstance(error, Unavailable | NoNodeReachable | ReadFailed) and not isinstance(error, VersionLost)
         if isinstance(error, OutcomeUnknown):
             self._was_lost, may_go_on = True, request.may_repeat or self._key is not None
+        if _may_mistake_retry(request, error):  # another node may recognise the request
+            self._error, self._not_before_s[endpoint] = error, math.inf
+            return
         if self._is_in_doubt:
             is_final = is_replay or error.fields.get("interrupted") or error.code == "idempotency-key-reused"
             if isinstance(error, ConditionFailed) or is_final:
@@ -562,6 +565,12 @@ class _Tries:
 def refuses_key(error: KvstoreError) -> bool:
     """Whether the node takes no idempotency key with that request, or not now."""
     return error.code == "bad-parameter" and error.fields.get("parameter") == "idempotency"
+
+
+def _may_mistake_retry(request: Request, error: KvstoreError) -> bool:
+    """Return whether an older node may have reported a reused key only because its settings differ from another's."""
+    depends_on_settings = request.path in (TXN, BATCH, LISTING) or request.path.startswith(APPEND)
+    return depends_on_settings and error.code == "idempotency-key-reused" and "fingerprint_version" not in error.fields
 
 
 def _settle(silence: asyncio.Future[NodeAnswer | None]) -> None:
