@@ -78,10 +78,10 @@ class ExpiryTracker:
         stored = await self._read_notes({put.key for put in puts}, 0) if puts else {}
         notes, now_ms = stored | await self._read_replaced_notes(puts, stored), self._call.now_ms()
         kinds: dict[tuple[str, str, str], Literal["expire"] | None] = {}
-        for key, _, revision, before in changes:
+        for key, value, revision, before in changes:
             self._pending.pop(key, None)
             reported = self._reported.pop(key, None)
-            if before is not None and before.revision == reported:
+            if value is None and before is not None and before.revision == reported:
                 kinds[key.decode(), "expire", version_text(reported)] = None
             elif (note := notes.get((key, revision))) and 0 < self._track(note) <= now_ms:
                 is_stored = (key, revision) in stored

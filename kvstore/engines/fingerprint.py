@@ -8,13 +8,13 @@ a revision, it reads the prefix at that revision and compares the two fingerprin
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from hashlib import blake2b
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from kvstore.engines import layout
 from kvstore.engines.calls import Call
-from kvstore.engines.engine import Change
+from kvstore.engines.engine import Change, Compacted, Found
 from kvstore.limits import LIST_LIMIT_MAX
 
 
@@ -53,14 +53,28 @@ async def read_fingerprint(call: Call, prefix: bytes, revision: int) -> Fingerpr
         start: bytes | None = low
         while start is not None and start < high:
             call.begin()
-            found = await call.ask(call.engine.scan, start, high, LIST_LIMIT_MAX, at=revision, with_values=False)
+            found = await _read_history(
+                call, call.engine.scan, start, high, LIST_LIMIT_MAX, at=revision, with_values=False
+            )
             cells, start = [cell for cell in found.cells if layout.is_shown(cell.key)], found.next
             for cell in cells:
                 keys_hash ^= _key_hash(cell.key, cell.revision)
             if newest := [cell.key for cell in cells if cell.revision == revision]:
-                for cell in (await call.ask(call.engine.read, newest, at=revision)).cells:
+                for cell in (await _read_history(call, call.engine.read, newest, at=revision)).cells:
                     values_hash ^= _value_hash(cell.key, cell.value)
     return Fingerprint(revision, keys_hash, values_hash)
+
+
+async def _read_history(call: Call, read: Callable[..., Awaitable[Found]], *arguments: Any, **named: Any) -> Found:
+    """Read at a fixed revision. A compacted revision never comes back, so that error is not retried."""
+
+    async def attempt() -> Found:
+        try:
+            return await read(*arguments, **named)
+        except Compacted as error:
+            raise Compacted(error.detail, is_lasting=True) from None
+
+    return await call.ask(attempt)
 
 
 def _key_hash(key: bytes, revision: int) -> int:

@@ -18,6 +18,7 @@ from kvstore.client.events import Event, News
 from kvstore.engines import layout
 from kvstore.engines.calls import PASSING, PAUSE_S_MAX, Call, each
 from kvstore.engines.engine import Change, Compacted
+from kvstore.engines.expiry import ExpiryTracker
 from kvstore.engines.fingerprint import Fingerprint, read_fingerprint
 from kvstore.errors import ReadFailed
 from kvstore.storage.ballot import version_text
@@ -57,6 +58,8 @@ async def changes(call: Call, prefix: bytes, after: str | None, with_values: boo
                     is_stream_failing = False
                     call.begin()
                     yield News(await cursor.advance(some))
+                    if expired := await cursor.overdue():
+                        yield News(expired)
         except Compacted:
             reset = reset or News((), is_reset=True)
         except _HistoryLost:
@@ -78,9 +81,12 @@ class _Cursor:
         self._fingerprint = Fingerprint(0)
         self._resumed_at = ""
         """The start of the id from which the watch resumed. Events up to that one were delivered before."""
+        self._expiries = ExpiryTracker(call, prefix, 0)
 
     async def start(self, after: str | None) -> bool:
         """Move to the given id, or to the present without one. Return False, at the present, if the id is unusable."""
+        now = await _now(self._call)
+        self._expiries = ExpiryTracker(self._call, self._prefix, now)
         if after and (parts := _ID.fullmatch(after)):
             revision = int(parts["revision"])
             try:
@@ -90,7 +96,7 @@ class _Cursor:
             else:
                 self.revision, self._resumed_at = revision - bool(parts["key"]), parts["place"] + "-"
                 return True
-        self._fingerprint = await read_fingerprint(self._call, self._prefix, await _now(self._call))
+        self._fingerprint = await read_fingerprint(self._call, self._prefix, now)
         self.revision, self._resumed_at = self._fingerprint.revision, ""
         return not after
 
@@ -112,6 +118,7 @@ class _Cursor:
         deleted = [(one.revision, one.before) for one in shown if one.value is None]
         leased = {revision: before.lease for revision, before in deleted if before and before.lease}
         is_expiry = await each(lambda revision: call.ask(_is_expiry, call, revision, leased[revision]), leased)
+        corrected = await self._expiries.observe(shown)
         events = []
         for revision, group in groupby(shown, lambda one: one.revision):
             together = list(group)
@@ -126,7 +133,15 @@ class _Cursor:
         if events and self._resumed_at:
             delivered = (count for count, event in enumerate(events, 1) if event.id.startswith(self._resumed_at))
             events, self._resumed_at = events[next(delivered, 0) :], ""
-        return events
+        return [*filter(None, map(corrected, events))]
+
+    async def overdue(self) -> list[Event]:
+        """Return an event for each value that has expired although its lease has not ended."""
+        if self._fingerprint.revision != self.revision:  # The watch has resumed in the middle of a revision.
+            return []
+        self._call.begin()
+        its_id = f"r{self.revision}-{self._prefix_digest}-{self._fingerprint.digest}"
+        return await self._expiries.overdue(self.revision, its_id)
 
     def _event(self, change: Change, its_id: str, is_expiry: bool) -> Event:
         key, value, revision, before = change
@@ -143,9 +158,11 @@ async def _now(call: Call) -> int:
 
 
 async def _is_expiry(call: Call, revision: int, lease: int) -> bool:
-    """Of a deletion: it was none of ours, and the key's lease is over."""
+    """Return whether a deletion was an expiry: a client removed an expired value, or the key's lease ended."""
     try:
         ours = (await call.engine.read([layout.DELETED], is_strong=False, at=revision)).cells
     except Compacted:
         ours = []
-    return all(cell.revision != revision for cell in ours) and not await call.engine.left_s(lease)
+    if ours and ours[0].revision == revision:
+        return ours[0].value == layout.EXPIRED
+    return not await call.engine.left_s(lease)

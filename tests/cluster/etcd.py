@@ -7,7 +7,8 @@ import shutil
 import signal
 import subprocess
 import time
-from collections.abc import Sequence
+from base64 import b64encode
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from http import HTTPStatus
 from pathlib import Path
@@ -21,6 +22,11 @@ import pytest
 from tests.cluster.ports import BLOCK, PortBlock
 
 READY_TIMEOUT_S = 60.0
+
+
+def coded(text: str) -> str:
+    """Encode a key or a value for the gateway. Each character stands for one byte."""
+    return b64encode(text.encode("latin-1")).decode()
 
 
 class EtcdCluster:
@@ -96,6 +102,23 @@ class EtcdCluster:
                 raise
         self._wait_for(member)
         return self._fetch(member, f"v3/{call}", orjson.dumps(request))
+
+    def add_user(self, name: str, permissions: Mapping[str, str]) -> str:
+        """Add a user with READ or READWRITE on each prefix, and return the address with which it logs in."""
+        self.ask("auth/user/add", name=name, password="secret", options={})  # Early releases of 3.4 need the options.
+        self.ask("auth/role/add", name=name)
+        self.ask("auth/user/grant", user=name, role=name)
+        for prefix, kind in permissions.items():
+            end = prefix[:-1] + chr(ord(prefix[-1]) + 1)
+            self.ask(
+                "auth/role/grant", name=name, perm={"permType": kind, "key": coded(prefix), "range_end": coded(end)}
+            )
+        return self.address.replace("://", f"://{name}:secret@")
+
+    def enable_auth(self) -> None:
+        """Require a login from now on. ask() has none, so it no longer works."""
+        self.add_user("root", {})
+        self.ask("auth/enable")
 
     def _fetch(self, member: int, path: str, body: bytes | None = None) -> Any:
         with build_opener(ProxyHandler({})).open(f"http://{self.hosts[member]}/{path}", body, 10) as answer:
