@@ -29,6 +29,7 @@ from kvstore.engines.address import engine_at
 from kvstore.engines.batches import Batch
 from kvstore.engines.calls import Call, contended
 from kvstore.engines.engine import Engine, Write
+from kvstore.engines.layout_version import LayoutVersion
 from kvstore.engines.leases import Leases
 from kvstore.engines.marks import Mark
 from kvstore.engines.reading import Listing, wall_ms
@@ -61,6 +62,7 @@ class EngineStore:
     async def open(self) -> None:
         """Nothing is sent before the first call."""
         self._engine, self._leases = self._make(self._address), Leases()
+        self._layout_version = LayoutVersion()
         self._loop = asyncio.get_running_loop()
         self._turns: WeakValueDictionary[bytes, asyncio.Lock] = WeakValueDictionary()
         self._cleaning: set[asyncio.Task[None]] = set()
@@ -305,7 +307,7 @@ class EngineStore:
     def _call(self, timeout_s: float | None, *, is_read: bool = False) -> Call:
         assert self._engine is not None, "open() comes first"
         timeout_s = self.timeout_s if timeout_s is None else timeout_s
-        return Call(self._engine, self._address.name, timeout_s, self._is_patient, is_read)
+        return Call(self._engine, self._address.name, timeout_s, self._is_patient, is_read, self._layout_version)
 
     def _level(self, terms: Terms) -> Level:
         """Strong unless another is named. Raises BadRequest."""

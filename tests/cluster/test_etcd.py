@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import re
-from base64 import b64decode, b64encode
+from base64 import b64decode
 from collections.abc import AsyncIterator, Iterator
 from math import inf
 from pathlib import Path
@@ -23,7 +23,7 @@ from kvstore.client.stores import store_at
 from kvstore.engines.address import engine_at
 from kvstore.engines.etcd import Etcd
 from kvstore.tls.authority import Authority
-from tests.cluster.etcd import EtcdCluster
+from tests.cluster.etcd import EtcdCluster, coded
 from tests.cluster.harness import wait_until
 from tests.cluster.ports import PortBlock
 from tests.contracts.stores.test_edits import held
@@ -50,10 +50,6 @@ def patient(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvstore.engines.calls.PATIENCE_S", 30)
 
 
-def coded(text: str) -> str:
-    return b64encode(text.encode("latin-1")).decode()
-
-
 @pytest.mark.parametrize("texts", [["etcd://a,[::1]:9"], ["etcd://a/", "[::1]:9"], [" ETCD://A, etcd://[::1]:9\n"]])
 def test_addresses_as_people_write_them(texts: list[str]) -> None:
     assert engine_at(texts, NOBODY)[1].members == (("a", None), ("::1", 9))
@@ -78,6 +74,7 @@ def test_the_layout_that_clients_of_all_versions_share(etcd: EtcdCluster, db: Cl
         "k": 7,
         "__kvstore/deleted": b"",
         "__kvstore/fences/k": {"l #": fence},
+        "__kvstore/format": {"version": 1},
         "__kvstore/lock/l%20%23#": [fence, 1, [["me", ANY, fence, 10_000, 0]], [fence]],
         "__kvstore/lock/l%20%23#TOKEN": "holds",
         "__kvstore/note/k": {"content_type": "a/b", "expires_at_ms": ANY},
@@ -85,6 +82,7 @@ def test_the_layout_that_clients_of_all_versions_share(etcd: EtcdCluster, db: Cl
         "__kvstore/once/58d51652099628a3af82ea6ffd036497": {
             "attempt": ANY,
             "asked": "898ec08a2b51cceb69d664405b634b4f",
+            "fingerprint": "01c48c8db0270263e5598f1a0a5503be9e",
             "results": [{"key": "x", **written}],
         },
         "__kvstore/vote/v": [["me", coded("1")], ANY],
@@ -302,7 +300,7 @@ def test_tls_and_users(tmp_path: Path, ports: PortBlock, monkeypatch: pytest.Mon
     flags.append(f"--listen-client-urls=http://{etcd.hosts[0]},https://{host}")
     with etcd, kvstore.connect(f"etcd://app:a%2Cb@{host}", ca=authority.cert, timeout=30) as db:
         for name in ("root", "app"):
-            etcd.ask("auth/user/add", name=name, password="a,b")
+            etcd.ask("auth/user/add", name=name, password="a,b", options={})
             etcd.ask("auth/role/add", name=name)
             etcd.ask("auth/user/grant", user=name, role=name)
         for folder in ("app", "__kvstore"):
