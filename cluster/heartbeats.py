@@ -1,7 +1,7 @@
 """Heartbeats: what each member tells every other several times a second, and what is made of it.
 
-A beat and its reply carry a node's fitness (membership/fitness.py), its wall clock (wall_watch.py), and how far its
-folder is (repair/amnesia/recollection.py).
+A beat and its reply carry a node's fitness (membership/fitness.py), its wall clock (wall_watch.py), how far its
+folder is (repair/amnesia/recollection.py), and whether a restore is unfinished (snapshots/restore_status.py).
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from kvstore.cluster.membership.fitness import Bar
 from kvstore.cluster.protocol.messages import PRECEDENCE_PROTOCOL, Alive, Answer, Heartbeat, Respond
 from kvstore.cluster.repair.amnesia.recollection import Recollection
 from kvstore.cluster.repair.parts import Parts
+from kvstore.cluster.snapshots.restore_status import RestoreStatus
 from kvstore.cluster.wall_watch import WallWatch
 
 QUICK_BEATS, QUICK_INTERVAL_S = 100, 0.02
@@ -30,7 +31,8 @@ LEAVE_S = 0.03
 class Heartbeats:
     """One node's."""
 
-    def __init__(self, parts: Parts, recollection: Recollection, wall_watch: WallWatch) -> None:
+    def __init__(self, parts: Parts, recollection: Recollection, wall_watch: WallWatch, restore: RestoreStatus) -> None:
+        self._restore = restore
         self._parts, self._recollection, self._wall_watch = parts, recollection, wall_watch
         self._clock, self._roster, self._transport = parts.context.clock, parts.context.roster, parts.context.transport
         self._beaten_by_s: dict[int, float] = {}
@@ -68,10 +70,14 @@ class Heartbeats:
         parts, recollection = self._parts, self._recollection
         self._beaten_by_s[beat.slot], self._bars_heard[beat.slot] = self._clock.monotonic_s(), beat.fitness
         self._note(beat.slot, beat.protocol)
+        self._restore.merge(beat.restore_state)
         told, is_noted = recollection.beaten_by(beat), recollection.has_noted(beat.slot)
         wall_ms, sequence, highest = self._clock.wall_ms(), recollection.sequence, parts.context.ballots.highest
         recall = recollection.recall(beat)
-        respond(token, Alive(wall_ms, sequence, self._bars, told, highest, is_noted, recall, PRECEDENCE_PROTOCOL))
+        alive = Alive(
+            wall_ms, sequence, self._bars, told, highest, is_noted, recall, PRECEDENCE_PROTOCOL, self._restore.state
+        )
+        respond(token, alive)
 
     def _answered(self, sent_s: float, boot: int, slot: int, answer: Answer) -> None:
         if isinstance(answer, Alive):
@@ -81,6 +87,7 @@ class Heartbeats:
             if self._beaten_by_s.get(slot, -inf) <= sent_s:
                 self._bars_heard[slot] = answer.fitness
             self._note(slot, answer.protocol)
+            self._restore.merge(answer.restore_state)
             self._recollection.answered(slot, answer, sent_s, boot)
 
     def _note(self, slot: int, protocol: int) -> None:
@@ -90,7 +97,16 @@ class Heartbeats:
     def _beat(self) -> Heartbeat:
         boot, sequence = self._recollection.mark()
         slot, incarnation = self._parts.slot, self._parts.engine.incarnation
-        return Heartbeat(self._clock.wall_ms(), sequence, self._bars, slot, incarnation, boot, PRECEDENCE_PROTOCOL)
+        return Heartbeat(
+            self._clock.wall_ms(),
+            sequence,
+            self._bars,
+            slot,
+            incarnation,
+            boot,
+            PRECEDENCE_PROTOCOL,
+            self._restore.state,
+        )
 
     @property
     def _bars(self) -> Bar:

@@ -90,6 +90,7 @@ from kvstore.cluster.replica.marks import PartitionMarks
 from kvstore.cluster.replica.replica import Replica
 from kvstore.cluster.requests import FencedReadOutcome, ReadRequest
 from kvstore.cluster.snapshots.cuts import Cuts
+from kvstore.cluster.snapshots.restore_status import RestoreStatus
 from kvstore.cluster.snapshots.restoring import Restoring
 from kvstore.cluster.snapshots.snapshots import Snapshots
 from kvstore.cluster.tasks import Tasks, settle, until
@@ -236,9 +237,11 @@ class ClusterNode:
             on_changed=lambda: self._heartbeats.beat_all(),  # noqa: PLW0108 - they are made of this
             on_lost=self.register.forget,
         )
-        self._heartbeats: Heartbeats = Heartbeats(parts, self.recollection, self.wall_watch)
-        self.cuts, self.snapshots = Cuts(parts, folder), Snapshots(parts)
-        self.restoring = Restoring(parts, self.locks.registers, self.page)
+        self.cuts, self.snapshots, self.restore_status = Cuts(parts, folder), Snapshots(parts), RestoreStatus(parts)
+        self._heartbeats: Heartbeats = Heartbeats(parts, self.recollection, self.wall_watch, self.restore_status)
+        self.restoring = Restoring(
+            parts, self.locks.registers, self.page, self.restore_status, self._heartbeats.be_heard
+        )
         self.floor_member = FloorMember(
             parts,
             {

@@ -18,7 +18,7 @@ from kvstore.settings import SETTINGS, NodeConfig, Setting
 from kvstore.settings.files import read_toml, shown_path
 from kvstore.settings.values import bare
 from kvstore.storage.sqlite.folder import DATABASE_NAME
-from kvstore.tls.files import FLAGS, files_by_port
+from kvstore.tls.files import FLAGS, NotYetValid, files_by_port
 
 __all__ = ["Address", "ConfigError", "MemberAddress", "NodeConfig", "load_config"]
 
@@ -98,11 +98,19 @@ def _parse_all(
             faults.append(f"{setting.flag} is missing: {setting.help}; {setting.variable} or a TOML file will do, too")
             continue
         try:
+            if setting.name == "data" and origin != setting.flag:
+                _refuse_unexpanded_variable(text)
             values[setting.name] = setting.read(text)
         except ValueError as wrong:
             shown = shown_path(text) if setting.is_secret else repr(text)
             faults.append(f"{origin} is {shown}, which can't be used: it must be {wrong}")
     return values
+
+
+def _refuse_unexpanded_variable(path: str) -> None:
+    """Env files and TOML files do not expand `$HOME/kv`. Raise ValueError rather than create a directory `$HOME`."""
+    if bare(path).startswith("$") and not os.path.exists(path):
+        raise ValueError("a path that does not begin with '$', because variables are not expanded here")
 
 
 def _variable(setting: Setting, environ: Mapping[str, str]) -> str | None:
@@ -280,6 +288,8 @@ def _certificates(values: Mapping[str, Any]) -> list[str]:
 
         try:
             load(files)
+        except NotYetValid:
+            continue  # The node waits for the clock: see node/prerequisites.py.
         except ValueError as fault:
             found.setdefault(str(fault), f"{FLAGS[port]}: {fault}")
     return [*faults, *found.values()]

@@ -17,6 +17,7 @@ PLAN, COMMIT, PROGRESS = "/v1/cluster/plan", "/v1/cluster/commit", "/v1/cluster/
 ABORT, RECOVER = "/v1/cluster/abort", "/v1/cluster/recover"
 TOKENS, WHOAMI = "/v1/tokens", "/v1/whoami"
 SNAPSHOTS, RESTORE = "/v1/snapshots", "/v1/restore"
+ACCEPT_PARTIAL = f"{RESTORE}/accept-partial"
 LIVE = "/livez"
 EVENT_STREAM = "text/event-stream"
 RANDOM_KEY = "kv-auto-"

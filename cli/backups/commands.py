@@ -62,17 +62,29 @@ def backup_command(
 
 
 @click.command("restore")
-@click.argument("files", nargs=-1, required=True, type=EXISTING, metavar="FILE...")
+@click.argument("files", nargs=-1, type=EXISTING, metavar="FILE...")
+@click.option(  # This has no environment variable, because giving up data must be deliberate each time.
+    "--accept-partial", is_flag=True, help="In place of FILE: end an interrupted restore and serve what it wrote."
+)
 @choices_options
 @click.pass_obj
-def restore_command(choices: Choices, files: tuple[Path, ...]) -> None:
+def restore_command(choices: Choices, files: tuple[Path, ...], accept_partial: bool) -> None:
     """Fill a new, empty cluster of any size from a backup.
 
     Start its nodes first, and applications afterwards. FILE may be a folder, for its newest backup. Of backups that
     were made with --since name the last: the others are found beside it. Versions and fences go up, and all locks are
-    free. Exit 4 if the cluster has data, 9 if a file is damaged; nothing is written then. Exit 6 if it broke off:
-    run it again.
-    """
-    from kvstore.cli.backups.restoring import restore_from  # noqa: PLC0415
+    free. Exit 4 if the cluster has data, 9 if a file is damaged; nothing is written then.
 
-    restore_from(choices, files)
+    Until the restore is finished, nodes are not ready and refuse requests for data. Exit 6 if it was interrupted:
+    run it again with the same backup.
+    """
+    from kvstore.cli.backups.restoring import accept_partial_restore, restore_from  # noqa: PLC0415
+
+    if accept_partial and files:
+        raise click.UsageError("--accept-partial restores nothing; give either FILE or --accept-partial")
+    if accept_partial:
+        accept_partial_restore(choices)
+    elif files:
+        restore_from(choices, files)
+    else:
+        raise click.UsageError("Missing argument 'FILE...'.")

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from kvstore.backup.chain import chain_of, entries_of
-from kvstore.backup.over_http import restore
+from kvstore.backup.over_http import accept_partial, restore
 from kvstore.cli import ending
 from kvstore.cli.backups.files import checking, described, failures_told
 from kvstore.cli.choices import Choices
@@ -17,7 +17,10 @@ from kvstore.client.over_http.nodes import Nodes
 from kvstore.cluster.snapshots.entries import Entry
 from kvstore.errors import KvstoreError
 
-UNFINISHED = "the cluster may have only a part of the backup: run the same command again before applications use it"
+UNFINISHED = (
+    "the cluster may have only a part of the backup, and refuses requests for data until the restore is finished: "
+    "run the same command again, or keep the partial data with `kvstore restore --accept-partial`"
+)
 
 
 def restore_from(choices: Choices, files: Sequence[Path]) -> None:
@@ -51,6 +54,20 @@ def restore_from(choices: Choices, files: Sequence[Path]) -> None:
         note(f"kvstore: {chain[-1].path} has no keys; if it was made after they were lost, restore an older one")
     moment = described(chain[-1])["moment"]
     show_fields({"files": [str(one.path) for one in chain], "moment": moment, "keys": keys}, choices.output)
+
+
+def accept_partial_restore(choices: Choices) -> None:
+    """Make the cluster serve what an interrupted restore has written. Raises KvstoreError."""
+
+    async def send() -> bool:
+        async with Nodes(choices.endpoints, choices.credentials) as nodes:
+            return await accept_partial(nodes)
+
+    if accepted := ending.run(send()):
+        note("kvstore: the cluster now serves the partial data; keys, votes and tokens of the backup may be missing")
+    else:
+        note("kvstore: no restore is unfinished, so nothing was changed")
+    show_fields({"accepted": accepted}, choices.output)
 
 
 def _broken_off(error: KvstoreError | CommandFailed) -> CommandFailed:

@@ -198,6 +198,7 @@ async def _wait_serving(cluster: LocalCluster) -> list[str]:
     """Waits until the nodes are ready, and names those that are. Raises ClusterFailed.
 
     Once the members were changed, some may never be: they have left, or wait for members that are not ours to start.
+    After an interrupted restore none is ready, and they must keep running so that the restore can be finished.
     """
     began_s = told_s = time.monotonic()
     while True:
@@ -211,7 +212,10 @@ async def _wait_serving(cluster: LocalCluster) -> list[str]:
         now_s = time.monotonic()
         views = {name: await _overview(cluster.processes[name]) for name in reasons}
         is_late = now_s - began_s > EXPLAIN_EVERY_S
-        if all(view.get("epoch", 1) != 1 and (is_late or not is_member(view)) for view in views.values()):
+        if all(
+            view.get("restore_unfinished") or (view.get("epoch", 1) != 1 and (is_late or not is_member(view)))
+            for view in views.values()
+        ):
             for name, reason in reasons.items():
                 _say(f"{name} is {'not ready' if is_member(views[name]) else 'no member'}, and runs on: {reason}")
             return cluster.others(*reasons)
@@ -269,7 +273,10 @@ def _write_cluster(where: Path, layout: Layout, cluster: LocalCluster) -> None:
 def _how_to_talk(layout: Layout, serving: list[NodeProcess], folder: Path, seconds: float) -> str:
     """One curl per level, each through another node where there are three."""
     if not serving:
-        return f"The nodes in {folder} run, and none is ready: start the members that have joined. Ctrl-C ends them."
+        return (
+            f"The nodes in {folder} run, and none is ready: start the members that have joined, or finish the restore "
+            "if one was interrupted. Ctrl-C ends them."
+        )
     addresses = [node.url.removeprefix("http://") for node in serving]
     urls = [f"{serving[index % len(serving)].url}/v1/kv/greeting" for index in range(3)]
     elsewhere = "" if layout.base_port == Layout().base_port else f" --endpoints {','.join(addresses)}"

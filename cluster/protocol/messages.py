@@ -194,6 +194,8 @@ class Alive(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=29):
     """How well this node remembers it: Recall, of repair/amnesia/verification.py."""
     protocol: int = FIXED_PROTOCOL
     """The highest that this node speaks."""
+    restore_state: int = 0
+    """See snapshots/restore_status.py. Older nodes ignore it."""
 
 
 # -- requests --------------------------------------------------------------------------------------------------
@@ -297,6 +299,8 @@ class Heartbeat(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=10):
     boot: int = 0
     """Drawn anew at each start: tells one run of its process from another (membership/peer_memory.py)."""
     protocol: int = FIXED_PROTOCOL
+    restore_state: int = 0
+    """As in Alive."""
 
 
 class AskRunning(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=60):

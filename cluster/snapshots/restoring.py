@@ -2,12 +2,16 @@
 
 The old cluster went on after its backup. So every key gets a new version, above all that anybody may remember, and
 every lock is free, with a fence above all that anybody may hold.
+
+From the first part to the last, every node refuses requests for data: see restore_status.py.
 """
 
 from __future__ import annotations
 
+import asyncio
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Annotated
 
@@ -16,6 +20,7 @@ from msgspec.structs import replace
 
 from kvstore.cluster.levels import Level
 from kvstore.cluster.locks import lock_state
+from kvstore.cluster.locks.register import RegisterError
 from kvstore.cluster.locks.replicated_register import ReplicatedRegisters
 from kvstore.cluster.locks.vote import vote_key
 from kvstore.cluster.protocol.messages import Accept, AcceptedMany, AcceptMany
@@ -24,6 +29,7 @@ from kvstore.cluster.repair.parts import Parts
 from kvstore.cluster.requests import Listed, ListOutcome, ListRequest
 from kvstore.cluster.snapshots.asking import Answers, Refusal, TooFew, ask_all
 from kvstore.cluster.snapshots.entries import RESTORE_KEY, Entry, Mark
+from kvstore.cluster.snapshots.restore_status import RestoreStatus
 from kvstore.cluster.workers import work_on_all
 from kvstore.storage.ballot import NONE, Ballot
 from kvstore.storage.record import Number
@@ -31,10 +37,19 @@ from kvstore.storage.record import Number
 LOCKS, VOTES = lock_state.lock_key(""), vote_key("")
 ENTRIES_MAX, REGISTERS_AT_ONCE = 1_000, 32
 STEP_S, STRAGGLERS_S = 10.0, 3.0
+MARK_RETRY_S, MARK_POLL_S = 0.2, 1.0
+"""How soon the mark is read again after a failed read, and while a restore is unfinished."""
 ALONE_MS = 60_000
 """So long no other backup takes the place of one whose restore has begun, and may have written nothing yet."""
 _ENDED = "Another command has restored all of this backup meanwhile"
-_NOT_BEGUN = "This restore did not begin here: the cluster was emptied since, or the endpoints are of two. Run it again"
+_NOT_BEGUN = (
+    "This restore did not begin here, or it was ended with --accept-partial. If the cluster was emptied meanwhile, or "
+    "the endpoints belong to two clusters, run it again"
+)
+_OTHER_UNFINISHED = (
+    "The cluster holds part of another backup, whose restore is unfinished. Restore that backup again, or start a new "
+    "cluster on empty data directories"
+)
 
 
 class Part(Struct, frozen=True, forbid_unknown_fields=True):
@@ -54,8 +69,15 @@ class Restoring:
     """One node's."""
 
     def __init__(
-        self, parts: Parts, registers: ReplicatedRegisters, page: Callable[[ListRequest], Awaitable[ListOutcome]]
+        self,
+        parts: Parts,
+        registers: ReplicatedRegisters,
+        page: Callable[[ListRequest], Awaitable[ListOutcome]],
+        status: RestoreStatus,
+        send_heartbeats: Callable[[float], Awaitable[None]],
     ) -> None:
+        """send_heartbeats(deadline_s) returns when the live peers have received a heartbeat from this node."""
+        self._status, self._send_heartbeats = status, send_heartbeats
         self._parts, self._context, self._registers, self._page = parts, parts.context, registers, page
         self._mark = registers.of(RESTORE_KEY)
 
@@ -68,8 +90,9 @@ class Restoring:
             raise TooFew(reason)
         clock.absorb(part.version)
         ballots = clock.ticks(ENTRIES_MAX)  # before the mark is read: a late part loses against what follows the end
-        mark = Mark.decode(await self._mark.read(STEP_S))
+        mark = await self._read_mark()
         if mark.backup == part.backup and mark.is_done and part.is_last:
+            await self._announce()
             return
         if mark.backup != part.backup or mark.is_done:
             if part.entries or part.is_last:  # to begin with it would pass a part off as the whole
@@ -79,6 +102,42 @@ class Restoring:
         await self._write([one for one in part.entries if not one.key.startswith(REGISTER)], ballots, mark.fence)
         if part.is_last:
             await self._exchange(mark, replace(mark, is_done=True))
+        if not part.entries:
+            await self._announce()
+
+    async def accept_partial(self) -> bool:
+        """End an unfinished restore and keep what it has written. Return False if no restore was unfinished.
+
+        Raises Refusal if a restore began or ended at the same moment, and RegisterError without a quorum.
+        """
+        mark = await self._read_mark()
+        was_unfinished = self._status.is_unfinished or not mark.is_done
+        if was_unfinished:  # The new mark names no backup, so a restore that is still running cannot report success.
+            await self._exchange(mark, Mark("", mark.fence, self._status.began_ms, True))
+        await self._announce()
+        return was_unfinished
+
+    async def follow_mark(self) -> None:
+        """Read the mark once at startup, and regularly while a restore is unfinished. Runs until it is cancelled.
+
+        Heartbeats do not cover a mark that an older release wrote, or one whose writer crashed before its next beat.
+        """
+        has_read = False
+        while True:
+            if not has_read or self._status.is_unfinished:
+                with suppress(RegisterError):
+                    await self._read_mark()
+                    has_read = True
+            await asyncio.sleep(MARK_POLL_S if has_read else MARK_RETRY_S)
+
+    async def _read_mark(self) -> Mark:
+        mark = Mark.decode(await self._mark.read(STEP_S))
+        self._status.note(mark)
+        return mark
+
+    async def _announce(self) -> None:
+        """Tell the live members now, so that they have changed their behaviour when the client gets its response."""
+        await self._send_heartbeats(self._context.clock.monotonic_s() + STEP_S)
 
     async def _begin(self, part: Part, before: Mark) -> Mark:
         now_ms, majority = self._context.ballots.now_ms(), self._registers.majority
@@ -87,6 +146,8 @@ class Restoring:
             found = await self._page(ListRequest(prefix, None, 1, False, Level.STRONG, majority, STEP_S))
             if not isinstance(found, Listed):
                 raise TooFew("too few members answer to tell whether the cluster is empty")
+            if found.entries and not before.is_done:
+                raise Refusal(_OTHER_UNFINISHED)
             if found.entries:
                 again = ", and all of this backup was restored into it before" if before.backup == part.backup else ""
                 raise Refusal(
@@ -94,13 +155,15 @@ class Restoring:
                 )
         if not before.is_done and now_ms < before.began_ms + ALONE_MS:
             raise Refusal("Another backup is being restored; if that was given up, try again in a minute")
-        return await self._exchange(before, Mark(part.backup, max(now_ms, part.fence + 1, before.fence), now_ms, False))
+        fence, began_ms = max(now_ms, part.fence + 1, before.fence), max(now_ms, self._status.began_ms + 1)
+        return await self._exchange(before, Mark(part.backup, fence, began_ms, False))
 
     async def _exchange(self, before: Mark, after: Mark) -> Mark:
         def exchanged(value: bytes | None, _: int) -> bytes | None:
             return msgpack.encode(after) if Mark.decode(value) == before else None
 
         mark = Mark.decode((await self._mark.change(exchanged, STEP_S)).value)
+        self._status.note(mark)
         if mark.backup != after.backup:
             raise Refusal("Another backup is being restored")
         return mark

@@ -20,7 +20,7 @@ from kvstore.cluster.snapshots.restoring import ENTRIES_MAX, Part
 from kvstore.cluster.snapshots.snapshots import Snapshot
 from kvstore.cluster.workers import work_on_all
 from kvstore.errors import KvstoreError
-from kvstore.paths import RESTORE, SNAPSHOTS
+from kvstore.paths import ACCEPT_PARTIAL, RESTORE, SNAPSHOTS
 
 BEGIN_S, STEP_S, DROP_S = 10.0, 60.0, 2.0
 """How long a request is tried. What has begun is worth waiting for a restart."""
@@ -78,6 +78,11 @@ async def restore(nodes: Nodes, chain: Sequence[Backup], on_written: Callable[[S
     await _post(nodes, RESTORE, replace(part, is_last=True), dict, STEP_S)
 
 
+async def accept_partial(nodes: Nodes) -> bool:
+    """End an unfinished restore and keep what it wrote. Return False if there was none. Raises KvstoreError."""
+    return (await _post(nodes, ACCEPT_PARTIAL, {}, dict[str, bool], BEGIN_S))["accepted"]
+
+
 def _parts(entries: Iterable[Entry]) -> Iterator[tuple[Entry, ...]]:
     some, size = [], 0
     for entry in entries:
@@ -93,4 +98,4 @@ async def _post(nodes: Nodes, path: str, body: object, kind: type[T], timeout_s:
     headers = {"Content-Type": "application/json"}
     request = Request("POST", path, {}, headers, msgspec.json.encode(body), may_repeat=True, is_timed=False)
     answer = await ask_past_older(nodes, request, timeout_s)
-    return read(answer, lambda said: msgspec.json.decode(said.body, type=kind), is_read=path != RESTORE)
+    return read(answer, lambda said: msgspec.json.decode(said.body, type=kind), is_read=not path.startswith(RESTORE))

@@ -144,6 +144,10 @@ class ClusterView(Protocol):
     cluster_name: str
 
     @property
+    def is_restore_unfinished(self) -> bool:
+        """Whether a restore is running or was interrupted, so that the cluster has only part of its data."""
+
+    @property
     def topology(self) -> Topology:
         """The one that requests are served under."""
 

@@ -29,6 +29,7 @@ from kvstore.access.tokens import without_secrets
 from kvstore.cluster.byte_pool import Reservation
 from kvstore.cluster.locks.locks import ClusterLocks
 from kvstore.cluster.pressure.admission import FEW, Admission
+from kvstore.cluster.snapshots.restore_status import UNFINISHED
 from kvstore.cluster.tasks import Tasks, safely
 from kvstore.errors import KvstoreError
 from kvstore.http import event_source
@@ -49,7 +50,7 @@ from kvstore.http.audit import lines_of
 from kvstore.http.backend import Backend, ClusterView
 from kvstore.http.bodies import Bodies
 from kvstore.http.guard import Guard, in_origin_form, problem_of_noise, request_line
-from kvstore.http.overload import Overload, TooMuch
+from kvstore.http.overload import NODE, VITAL, Overload, TooMuch
 from kvstore.http.parameters import Choice, Parameters, timeout_named
 from kvstore.http.value_budget import ValueBudget, release_when_sent
 from kvstore.logs import escape_key
@@ -196,8 +197,9 @@ class Dispatcher:
 
     def enter(self, visit: Visit, request: Head) -> Route:
         """What every request has to pass, whichever way it came, in this order: the guard (framing, host, origin), a
-        route that is there, a method that it has, the right that it needs, room for one more of its kind, headers, a
-        name and parameters that the route can do with, and time enough. Raises Problem, TooMuch or ReadTokensFirst.
+        route that is there, a method that it has, the right that it needs, no unfinished restore if it is for data,
+        room for one more of its kind, headers, a name and parameters that the route can do with, and time enough.
+        Raises Problem, TooMuch or ReadTokensFirst.
         """
         self._guard.check(request)
         path, _, query = request.raw_path.partition("?")
@@ -208,6 +210,8 @@ class Dispatcher:
         visit.query = query
         if self._access is not None:
             self._access.check(visit, route, name)
+        if self._view.is_restore_unfinished and route.kind not in (NODE, VITAL):
+            raise Problem("restore-unfinished", f"Nothing was done: {UNFINISHED}.")
         admission = visit.admission = self._overload.let_in(route.kind, self.in_flight, visit.started_s)
         visit.route = route
         if route.check is not None:

@@ -54,6 +54,7 @@ async def overview(visit: Visit) -> Answer:
             "placement": view.topology.placement,
             "moving": view.topology.moving,
             "authentication": visit.service.access is not None,
+            "restore_unfinished": view.is_restore_unfinished,
             "convergence": view.convergence,
         }
     )

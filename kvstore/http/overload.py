@@ -36,6 +36,8 @@ from kvstore.http.parameters import Choice
 
 VITAL = "vital"
 """The kind of requests that are never refused."""
+NODE = "node"
+"""The kind of pages about the node and its cluster: there are few of them."""
 LONG_TARGET_S = 1.0
 """The wait that is kept by pages and batches, which are up to a thousand operations each."""
 WAITERS_MAX = 10_000

@@ -14,7 +14,7 @@ from kvstore.http.conditions import refuse_fence
 from kvstore.http.dispatch import Check, Route, Routes, Service, Visit
 from kvstore.http.kv import KeyValue, list_keys
 from kvstore.http.locks import Serve, counted
-from kvstore.http.overload import VITAL
+from kvstore.http.overload import NODE, VITAL
 from kvstore.http.parameters import Parameters, decode_key, decode_name
 from kvstore.http.reference import Reference
 from kvstore.http.repeats import remembered
@@ -23,6 +23,7 @@ from kvstore.http.watch import Streams
 from kvstore.limits import BATCH_BODY_BYTES_MAX
 from kvstore.paths import (
     ABORT,
+    ACCEPT_PARTIAL,
     APPEND,
     BATCH,
     CLUSTER,
@@ -50,8 +51,6 @@ from kvstore.paths import (
     WHOAMI,
 )
 
-NODE = "node"
-"""The kind of pages about the node and its cluster: there are few of them."""
 OF_KEYS = (KEYS, INCR, APPEND, TOUCH, GETSET)
 READ, WRITE, LOCK = (Need(right, For.NAME) for right in (Right.READ, Right.WRITE, Right.LOCK))
 READ_SOME, LOCK_SOME, ADMIN_SOME = (Need(right, For.PREFIX) for right in (Right.READ, Right.LOCK, Right.ADMIN))
@@ -146,6 +145,7 @@ def routes(service: Service, streams: Streams) -> Routes:
             RECOVER: {"POST": of_members(changes.recover)},
             SNAPSHOTS: {"POST": Route(snapshots.take, READ_ALL, NODE, nothing, check=unencoded)},
             RESTORE: {"POST": Route(snapshots.restore, ADMIN, NODE, nothing, check=sendable)},
+            ACCEPT_PARTIAL: {"POST": Route(snapshots.accept_partial, ADMIN, NODE, nothing, check=unencoded)},
             TOKENS: {
                 **readable(Route(tokens.list_all, ADMIN_SOME, NODE, known["token"], check=answerable)),
                 "POST": Route(tokens.create, ADMIN_SOME, NODE, known["token"], check=sendable),

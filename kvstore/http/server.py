@@ -8,7 +8,7 @@ import os
 import resource
 import socket
 import sys
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING
 
 import structlog
@@ -155,14 +155,14 @@ class HttpServer:
         self.service.overload.lag.on_woken = stories.loop_was_late
         self.service.metrics.counter("kvstore_slow_requests", "Those above --slow-request-s", lambda: stories.slow)
 
-    async def start(self, tls: PortTls | None = None) -> None:
-        """Listens. Raises OSError when the address can't be had."""
+    async def start(self, tls: PortTls | None = None, addresses: Sequence[str] = ()) -> None:
+        """Listen on these IP addresses, or else on the configured host. Raises OSError if that fails."""
         if HttpRequestParser is HttpRequestParserPy:
             raise RuntimeError("aiohttp's C parser is missing: the one in Python reads malformed requests differently")
         self._tls = tls
         if tls is not None:
             self._accept = Gathering(tls, self._listener, lambda _: HTTPS_ONLY)
-        self._entrance = await Entrance.open(self._accept, self._config.http.host, self._config.http.port)
+        self._entrance = await Entrance.open(self._accept, addresses or self._config.http.host, self._config.http.port)
         self.service.overload.lag.start()
         if self.service.access is not None:
             self._tasks.spawn(self.service.access.keyring.run(), "read the tokens")
@@ -288,7 +288,7 @@ class Entrance:
         self._servers = servers
 
     @classmethod
-    async def open(cls, make: Callable[[], asyncio.Protocol], host: str, port: int) -> Entrance:
+    async def open(cls, make: Callable[[], asyncio.Protocol], host: str | Sequence[str], port: int) -> Entrance:
         """make: asyncio's protocol factory. Raises OSError when the address can't be had."""
         loop = asyncio.get_running_loop()
         entrance = cls([await loop.create_server(make, host, port, backlog=BACKLOG, reuse_address=True)])

@@ -12,7 +12,7 @@ from kvstore import checks
 from kvstore.access import tokens
 from kvstore.access.rights import Right
 from kvstore.backup.pages import Page
-from kvstore.cluster.locks.register import RegisterError
+from kvstore.cluster.locks.register import NotChanged, RegisterError
 from kvstore.cluster.protocol.intents import DECISIONS, decision_of
 from kvstore.cluster.protocol.messages import KEY_BYTES_MAX
 from kvstore.cluster.protocol.room import REGISTER, TOKENS_KEY
@@ -104,6 +104,21 @@ async def restore(visit: Visit) -> Answer:
     except Refusal as why:
         raise Problem("restore-refused", f"{why}. {_meaning_of_refusal(part)}.") from None
     return json_answer({})
+
+
+async def accept_partial(visit: Visit) -> Answer:
+    """POST /v1/restore/accept-partial: end an unfinished restore, and serve what it has written."""
+    await visit.read(PLACE_BYTES_MAX)
+    visit.has_waited = True
+    try:
+        return json_answer({"accepted": await visit.service.backend.restoring.accept_partial()})
+    except (TooFew, NotChanged):
+        raise Problem("quorum-unavailable", "Too few members are reachable, and nothing was changed.") from None
+    except RegisterError:
+        detail = "Too few members responded in time. It is safe to repeat the request."
+        raise Problem("outcome-unknown", detail, outcome="unknown") from None
+    except Refusal as why:
+        raise Problem("restore-refused", f"{why}. Nothing was changed.") from None
 
 
 def _meaning_of_refusal(part: Part) -> str:

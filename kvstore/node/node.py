@@ -58,6 +58,7 @@ from kvstore.node.allocator import return_large_blocks
 from kvstore.node.birthplace import born_at
 from kvstore.node.encryption import start_tls
 from kvstore.node.measures import Measures, register_health, register_tls
+from kvstore.node.prerequisites import ListenAddresses, wait_for_prerequisites
 from kvstore.node.standing import Standing
 from kvstore.node.timed_engine import TimedEngine
 from kvstore.node.view import NodeView
@@ -83,9 +84,9 @@ log = structlog.get_logger()
 class Node:
     """One node from start to stop, and what the HTTP layer asks of it (Backend); what it looks at is in view.py."""
 
-    def __init__(self, config: NodeConfig, admitted_to: Topology | None = None) -> None:
+    def __init__(self, config: NodeConfig, addresses: ListenAddresses, admitted_to: Topology | None = None) -> None:
         """admitted_to: what the node that ran on this folder a moment ago was told; see Standing.admission."""
-        self._config, self._admitted_to = config, admitted_to
+        self._config, self._addresses, self._admitted_to = config, addresses, admitted_to
         self._clock = _clock()
         self._random = SystemRandom()  # nonces and the marks of this run are among what it is asked for
         self._tasks = Tasks()
@@ -163,15 +164,16 @@ class Node:
         self._http.tell_stories(Stories(config, self._cluster.tracer))
         register_tls(self.metrics, tls)
         listen = config.peer_listen or config.peer
-        await self._transport.start(listen.host, listen.port, self.slot)
+        await self._transport.start(self._addresses.peer, listen.port, self.slot)
         if standing.is_founding and len(topology.members) == 1:  # has it founded one before, which has grown since?
             await until(lambda: standing.topology().is_changed, 3 * FOUNDER_RETRY_S_MAX)
         if not standing.is_joining:
             await self._cluster.start()
+            self._tasks.spawn(self._cluster.restoring.follow_mark(), "follow the restore mark")
         self._view.has_started()
         if standing.is_member and not standing.is_founding:
             await until(lambda: not self._view.unready(), SHUT_S, SHUT_STEP_S)
-        await self._http.start(tls.get(HTTP))
+        await self._http.start(tls.get(HTTP), self._addresses.http)
         self._http_address = self._http.address
         log.info("serving", http=str(config.http), peer=str(config.peer), epoch=topology.epoch, data=str(config.data))
 
@@ -241,7 +243,8 @@ class Node:
 
     def successor(self) -> Node:
         """The member that this node has become, to be started when this one has stopped."""
-        return Node(dataclasses.replace(self._config, http=self._http_address), self.standing.admission.result())
+        config = dataclasses.replace(self._config, http=self._http_address)
+        return Node(config, self._addresses, self.standing.admission.result())
 
     # -- what peers ask ----------------------------------------------------------------------------------------
 
@@ -414,7 +417,17 @@ async def serve(config: NodeConfig) -> int:
     stop: asyncio.Future[Any] = loop.create_future()
     for sign in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(sign, settle, stop, None)
-    node = Node(config)
+    waiting = Tasks().spawn(wait_for_prerequisites(config), "wait for the clock and DNS")
+    await asyncio.wait([stop, waiting], return_when=asyncio.FIRST_COMPLETED)
+    if waiting.cancel():
+        log.info("stopped")
+        return 0
+    try:
+        addresses = waiting.result()
+    except ConfigError as error:
+        print(f"kvstore: {config.name} can't start: {error}", file=sys.stderr)
+        return EXIT_FAILED
+    node = Node(config, addresses)
     try:
         try:
             await node.start()
@@ -422,7 +435,7 @@ async def serve(config: NodeConfig) -> int:
             if not node.condemn(str(damage)):
                 raise
             await node.stop()
-            node = Node(config)
+            node = Node(config, addresses)
             await node.start()
         while stop not in (await asyncio.wait([stop, node.standing.admission], return_when=asyncio.FIRST_COMPLETED))[0]:
             await node.stop()

@@ -8,6 +8,7 @@ from kvstore.cluster.link.transport import PeerTransport
 from kvstore.cluster.membership.fitness import WORDS, Bar
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.node import ClusterNode
+from kvstore.cluster.snapshots.restore_status import UNFINISHED
 from kvstore.config import NodeConfig
 from kvstore.http.backend import MemberState, MemberView
 from kvstore.node.standing import Standing
@@ -42,6 +43,11 @@ class NodeView:
     def topology(self) -> Topology:
         """See ClusterView."""
         return self._membership.topology
+
+    @property
+    def is_restore_unfinished(self) -> bool:
+        """See ClusterView."""
+        return self._cluster.restore_status.is_unfinished
 
     @property
     def members(self) -> Sequence[MemberView]:
@@ -122,6 +128,8 @@ class NodeView:
             reasons.append("this node is stopping and finishes what it has begun")
         if self._why_outside() is not None:
             return reasons
+        if self.is_restore_unfinished:
+            reasons.append(UNFINISHED)
         if not self._membership.is_formed:
             waiting = ", ".join(self._membership.unheard)
             reasons.append(f"the first topology waits to hear in which zone these members stand: {waiting}")

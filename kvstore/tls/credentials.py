@@ -5,16 +5,17 @@ from __future__ import annotations
 import ssl
 from contextlib import suppress
 from dataclasses import dataclass
-from datetime import datetime
+from datetime import UTC, datetime
 
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 
 from kvstore.tls import pem
-from kvstore.tls.files import TlsFiles
+from kvstore.tls.files import NotYetValid, TlsFiles
 
+_NOT_YET_VALID = 9
 _NOT_VERIFIED = {
-    9: "has an authority that is not yet valid: wait, or set this machine's clock",
+    _NOT_YET_VALID: "has an authority that is not yet valid: wait, or set this machine's clock",
     10: "has an authority that has expired: renew that, in this file or in {ca}",
     26: "is not made for this use: its key usage and type must allow both servers and clients",
 }
@@ -43,17 +44,21 @@ class Credentials:
 
 
 def load(files: TlsFiles) -> Credentials:
-    """Raises ValueError, whose text names the file and says what to do."""
+    """Raises ValueError, whose text names the file and says what to do; NotYetValid if waiting may cure it."""
+    now = datetime.now(UTC)
     chain, key = pem.read_pair(files.cert, files.key)
     try:
         fault = pem.out_of_date(chain[0]) or why_not_of_node(chain[0], files.node)
+        is_early = now < chain[0].not_valid_before_utc
     except pem.MALFORMED as error:
-        fault = f"is malformed ({error}): have it made anew"
+        fault, is_early = f"is malformed ({error}): have it made anew", False
     if fault:
-        raise ValueError(f"the certificate in {files.cert} {fault}")
+        raise (NotYetValid if is_early else ValueError)(f"the certificate in {files.cert} {fault}")
     authorities = pem.read_certificates(files.ca) if files.ca else []
     if authorities and all(map(pem.out_of_date, authorities)):
-        raise ValueError(f"the authority in {files.ca} {pem.out_of_date(authorities[0])}")
+        early = [one for one in authorities if now < one.not_valid_before_utc]
+        fault = pem.out_of_date((early or authorities)[0])
+        raise (NotYetValid if early else ValueError)(f"the authority in {files.ca} {fault}")
     own, trusted = pem.key_pem(key) + pem.certificates_pem(*chain), pem.certificates_pem(*authorities)
     try:
         listening = _context(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), own, trusted)
@@ -62,7 +67,8 @@ def load(files: TlsFiles) -> Credentials:
             _shake_hands(dialling, listening)
     except ssl.SSLCertVerificationError as error:
         fault = _NOT_VERIFIED.get(error.verify_code, _UNKNOWN_AUTHORITY).format(ca=files.ca, why=error.verify_message)
-        raise ValueError(f"the certificate in {files.cert} {fault}") from None
+        kind = NotYetValid if error.verify_code == _NOT_YET_VALID else ValueError
+        raise kind(f"the certificate in {files.cert} {fault}") from None
     except OSError as error:
         raise ValueError(f"the certificate in {files.cert} can't be used for TLS: {error}") from None
     issuers = [one for one in (*chain[1:], *authorities) if _has_signed(one, chain[0])]

@@ -12,6 +12,10 @@ FLAGS = {HTTP: "HTTPS (--tls-cert, --tls-key, --tls-client-ca)", PEER: "TLS betw
 """What a fault in a port's files is told under."""
 
 
+class NotYetValid(ValueError):
+    """A certificate's validity has not begun. The usual cause is a clock that is behind, so waiting can cure it."""
+
+
 @dataclass(frozen=True, slots=True)
 class TlsFiles:
     """Those of one port."""

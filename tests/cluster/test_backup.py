@@ -155,11 +155,13 @@ async def test_a_restore_that_broke_off_goes_on_and_passes_clocks_that_were_ahea
         assert await client.count("") == 0
         with pytest.raises(InterruptedError):
             await restore(nodes, [backup], break_off)
-        assert 0 < await client.count("") < 4_500
+        assert cli("count").code == 5
         last = b'{"backup": "ahead", "is_last": true, "entries": [["aw=="]]}'
         with pytest.raises(kvstore.BadRequest, match="last part has none"):
             await nodes.ask(Request("POST", RESTORE, {}, JSON, last, is_timed=False), 30)
-        assert "unfinished restore" in cli("backup", str(tmp_path / "half")).err
+        half = cli("backup", str(tmp_path / "half"))
+        assert "unfinished restore" in half.err
+        assert 0 < half.json()["keys"] < 4_500
         assert cli("restore", str(path)).json()["keys"] == await client.count("") == 4_500
         assert (await client.get("04499")).version > version_text(backup.tail.version)
         async with client.lock("job") as lock:

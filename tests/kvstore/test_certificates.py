@@ -55,7 +55,6 @@ def test_certs_run_again_renews_only_those_named(tmp_path: Path) -> None:
 
 def test_each_fault_is_named_at_the_start(authority: Authority) -> None:
     authority.node("old", days=1, since=datetime.now(UTC) - timedelta(2))
-    authority.node("early", since=datetime.now(UTC) + timedelta(2))
     authority.node("n2")
     authority.client("app")
     Authority(Path("other")).node("n1")
@@ -64,7 +63,6 @@ def test_each_fault_is_named_at_the_start(authority: Authority) -> None:
     Path("n1.der").write_bytes(certificate.public_bytes(Encoding.DER))
     for words, flags in {
         "has expired": pair("old"),
-        "not yet valid": pair("early"),
         "wrong name": pair("n2"),
         "an application's": pair("app"),
         "unknown authority": pair("other/n1"),

@@ -110,6 +110,11 @@ def test_a_new_data_directory_may_have_any_name(name: str) -> None:
     assert load_config(GOOD | {"data": name}, {}).data == Path(name)
 
 
+def test_a_data_directory_from_the_environment_may_not_begin_with_an_unexpanded_variable() -> None:
+    (told,) = faults({"KVSTORE_DATA": "$HOME/kv"}, data=None)
+    assert "variables are not expanded" in told
+
+
 def test_an_empty_variable_is_not_set(tmp_path: Path) -> None:
     toml = tmp_path / "node.toml"
     toml.write_text('replicas = 1\nzone = "a"\n')

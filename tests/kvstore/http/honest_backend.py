@@ -256,6 +256,7 @@ class ThreeNodes:
 
     node_name = "n1"
     cluster_name = "kvstore"
+    is_restore_unfinished = False
     topology = Topology("c0ffee", 4, tuple(Member(f"n{slot + 1}", slot, "", 0) for slot in range(3)), 3, 64)
     convergence: Mapping[str, object] = {"hints": 7, "hints_sole": 1, "purge_held_back_by": ["n3 is away"]}
 

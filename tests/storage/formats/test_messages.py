@@ -50,3 +50,13 @@ def test_protocol_5_is_read_as_it_was_written() -> None:
 def test_a_forwarded_change_is_read_with_and_without_its_passes() -> None:
     for passes, sample in enumerate(["9504c4016b9403c200c00209", "9604c4016b9403c200c0020901"]):
         assert msgspec.msgpack.decode(bytes.fromhex(sample), type=Forward) == Forward(b"k", SETTLE, 2, 9, passes)
+
+
+def test_heartbeats_are_read_with_and_without_the_restore_state() -> None:
+    for sample, message in {
+        "980a01020304a1660608": Heartbeat(1, 2, 3, 4, "f", 6, 8),
+        "990a01020304a166060809": Heartbeat(1, 2, 3, 4, "f", 6, 8, restore_state=9),
+        "991d010200c000c30008": Alive(1, 2, protocol=8),
+        "9a1d010200c000c3000809": Alive(1, 2, protocol=8, restore_state=9),
+    }.items():
+        assert msgspec.msgpack.decode(bytes.fromhex(sample), type=type(message)) == message
