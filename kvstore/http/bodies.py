@@ -48,6 +48,8 @@ class Bodies:
         """The whole body, of at most `limit` bytes. Raises Problem too-large, slow-body, overloaded, bad-request."""
         limit = min(limit, max(self._bytes_max, BATCH_BYTES_MAX))  # a retry would never find room for more
         if request.content.is_eof() and hdrs.EXPECT not in request.headers:
+            if request.content.total_bytes > limit:  # the body stays unread, so that a replay can still read it
+                raise _too_large(limit)
             body = request.content.read_nowait()
             self.take(body, limit)
             return body

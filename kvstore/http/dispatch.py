@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from http import HTTPStatus
 from time import monotonic
-from typing import Any, NamedTuple, Protocol, TypeVar, cast
+from typing import Any, NamedTuple, Protocol, TypeGuard, TypeVar, cast
 
 import structlog
 from aiohttp import web
@@ -49,6 +49,7 @@ from kvstore.http.answers import (
 from kvstore.http.audit import lines_of
 from kvstore.http.backend import Backend, ClusterView
 from kvstore.http.bodies import Bodies
+from kvstore.http.conditions import IDEMPOTENCY_KEY
 from kvstore.http.guard import Guard, in_origin_form, problem_of_noise, request_line
 from kvstore.http.overload import NODE, VITAL, Overload, TooMuch
 from kvstore.http.parameters import Choice, Parameters, timeout_named
@@ -56,6 +57,7 @@ from kvstore.http.value_budget import ValueBudget, release_when_sent
 from kvstore.logs import escape_key
 from kvstore.metrics import VERSION, Metrics
 from kvstore.paths import BATCH, LISTING, TOKENS
+from kvstore.settings import VALUE_BYTES_MAX_MAX
 from kvstore.tracing import story
 
 REQUEST_ID = istr("X-Request-Id")
@@ -146,6 +148,8 @@ class Route:
     """Raises Problem for headers that it can't do with."""
     begin: Callable[[Visit, bytes], None] | None = None
     """The same without a task, for the plain requests of the quick lane: given the body, it tells the visit."""
+    replay: Callable[[Visit, KvstoreError], Awaitable[Answer]] | None = None
+    """Returns the recorded response to a refused request with an Idempotency-Key, or raises; see replays.py."""
 
 
 ByMethod = Mapping[str, Route]
@@ -243,7 +247,11 @@ class Dispatcher:
         except ReadTokensFirst as first:
             first.reading.add_done_callback(partial(self._begin, visit, body))
         except Exception as fault:
-            self._turn_away(visit, fault)
+            if visit.may_replay(fault):
+                visit.body = body
+                visit.follow(visit.replay(fault))
+            else:
+                self._turn_away(visit, fault)
 
     async def answer(self, request: web.BaseRequest, client: Client) -> Answer:
         """The answer to any request; never raises for what a client sent."""
@@ -280,6 +288,17 @@ class Dispatcher:
         except Exception as fault:
             if isinstance(fault, ConnectionError) and request.transport is None:
                 raise  # the client has gone; any other broken connection is a fault of ours
+            if visit.may_replay(fault):
+                await self._replay(visit, request, fault)
+            else:
+                self._turn_away(visit, fault)
+
+    async def _replay(self, visit: Visit, request: web.BaseRequest, refusal: KvstoreError) -> None:
+        try:
+            visit.tell(await visit.replay(refusal))
+        except Exception as fault:
+            if isinstance(fault, ConnectionError) and request.transport is None:
+                raise
             self._turn_away(visit, fault)
 
     def _turn_away(self, visit: Visit, fault: Exception) -> None:
@@ -430,7 +449,8 @@ class Visit:
     nobody's load."""
 
     __slots__ = ("_began_s", "_dispatcher", "_on_answer", "_reservation", "admission", "body", "body_bytes", "caller",
-                 "choice", "client", "deeds", "has_read_tokens", "has_waited", "head", "keys", "level", "name",
+                 "choice", "client", "deeds", "has_read_tokens", "has_record", "has_waited", "head", "is_compared",
+                 "is_replay_only", "keys", "level", "name",
                  "over_s", "parsed", "query", "request_id", "route", "session", "started_s")  # fmt: skip
 
     name: Any
@@ -470,6 +490,8 @@ class Visit:
         """In memory."""
         self.body: bytes | None = None
         """Where it was read before its route asks for it."""
+        self.is_replay_only = self.has_record = self.is_compared = False
+        """Whether it may only be replayed; whether it has an idempotency record; whether that was compared."""
         self.session: sessions.Versions | None = None
         given = head.headers.get(REQUEST_ID)
         self.request_id = given if given is not None and _SANE_ID.fullmatch(given) else dispatcher.next_id()
@@ -479,6 +501,11 @@ class Visit:
     def service(self) -> Service:
         """What stands behind all routes."""
         return self._dispatcher.service
+
+    @property
+    def value_bytes_max(self) -> int:
+        """The size limit of a value in the request. A replay accepts what any node could have accepted."""
+        return VALUE_BYTES_MAX_MAX if self.is_replay_only else self.service.value_bytes_max
 
     @property
     def request(self) -> web.BaseRequest:
@@ -510,6 +537,10 @@ class Visit:
             return self.body
         body = await self._dispatcher.bodies.read(self.request, limit)
         self.body_bytes = len(body)
+        if IDEMPOTENCY_KEY in self.head.headers:
+            if self.is_replay_only and len(body) != self.request.content.total_bytes:
+                raise Problem("bad-request", "A part of the body was discarded when the request was refused.")
+            self.body = body
         if self._began_s is None:
             self.confirm_caller()
             self.begin()
@@ -558,9 +589,26 @@ class Visit:
                 if (result := await work) is not None:
                     self.tell(result)
             except Exception as fault:
-                self.tell(self.failed(fault))
+                if self.may_replay(fault):
+                    self.follow(self.replay(fault))
+                else:
+                    self.tell(self.failed(fault))
 
         self.service.tasks.spawn(answer(), "answer a request")
+
+    def may_replay(self, fault: Exception) -> TypeGuard[KvstoreError]:
+        """Return whether the fault is a refusal that an idempotency record could overrule."""
+        if self.is_replay_only or self.route is None or self.route.replay is None:
+            return False
+        is_refusal = isinstance(fault, KvstoreError) and not isinstance(fault, WrongToken)
+        return is_refusal and IDEMPOTENCY_KEY in self.head.headers and self.head.method not in ("GET", "HEAD")
+
+    def replay(self, refusal: KvstoreError) -> Awaitable[Answer]:
+        """Return the response that is recorded for this request, or raise the refusal."""
+        assert self.route is not None
+        assert self.route.replay is not None
+        self.is_replay_only = True
+        return self.route.replay(self, refusal)
 
     def tell(self, answer: Answer) -> None:
         """The answer."""

@@ -21,6 +21,7 @@ from kvstore.cluster.transactions.outcomes import (
     Ended,
     NameReused,
     NotYetSupported,
+    TransactionOutcome,
     TransactionRequest,
 )
 from kvstore.http import repeats, sessions, verdicts
@@ -60,10 +61,23 @@ async def getset(visit: Visit) -> Answer:
     return await write(visit, Set(*await _value(visit), visit.choice.keep_ttl, tells_old=True))
 
 
+async def put(visit: Visit) -> Answer:
+    """Replay a PUT. kv.py serves its first run."""
+    return await write(visit, Set(*await _value(visit), visit.choice.keep_ttl))
+
+
+async def delete(visit: Visit) -> Answer:
+    """Replay a DELETE. kv.py serves its first run."""
+    await visit.read(0)
+    return await write(visit, Set(None))
+
+
 async def _value(visit: Visit) -> tuple[bytes, str]:
+    if visit.is_replay_only:  # a body above the node's limit is read only if there is a record to compare it with
+        await verdicts.read(visit, visit.name)
     refuse_encoding(visit.head.headers)
     content_type = stored_type(visit.head.headers)
-    return await visit.read(visit.service.value_bytes_max), content_type
+    return await visit.read(visit.value_bytes_max), content_type
 
 
 async def write(visit: Visit, action: Set | Add | Append | Touch) -> Answer:
@@ -74,7 +88,7 @@ async def write(visit: Visit, action: Set | Add | Append | Touch) -> Answer:
     fingerprints = verdicts.fingerprints_of_write(visit, key, edit, narrower)
     if not (fingerprints and isinstance(action, Set)):
         checks.require_strong("change that depends on the value", choice.level, "written")
-    if narrower is not None:
+    if narrower is not None and not visit.is_replay_only:
         condition = await _narrowed(visit, narrower)
     edit = replace(edit, condition=condition, turn=turn_of(headers) or 0)
     (result,), ended = await transact(visit, [(key, edit)], fingerprints)
@@ -106,16 +120,21 @@ async def transact(
     repeats.refuse_weak_auto(visit)
     choice = visit.choice = visit.choice.strengthened(visit.service.view.topology.majority)
     once = None if fingerprints is None else repeats.once_of(visit, fingerprints)
-    too_large, left_s = await visit.service.budget.reserve_transaction(visit, edits, once)
-    request = TransactionRequest(edits, choice.writes_needed, left_s, once, refusal=too_large)
-    visit.keys = chain((key for key, _ in edits), request.registers)
-    outcome = await visit.service.backend.transact(request)
+    outcome: TransactionOutcome
+    if visit.is_replay_only:
+        outcome = await verdicts.read(visit, min(key for key, _ in edits))
+    else:
+        too_large, left_s = await visit.service.budget.reserve_transaction(visit, edits, once)
+        request = TransactionRequest(edits, choice.writes_needed, left_s, once, refusal=too_large)
+        visit.keys = chain((key for key, _ in edits), request.registers)
+        outcome = await visit.service.backend.transact(request)
     if isinstance(outcome, NameReused):
         assert fingerprints is not None
-        outcome = verdicts.replay(outcome, fingerprints, len(edits))
+        outcome = verdicts.replay(visit, outcome, fingerprints, len(edits))
     match outcome:
         case Ended(answer, replicas, is_replay):
-            ended = Ended(answer, replicas[: request.needed], is_replay)  # so that each answer to it is the same
+            ended = Ended(answer, replicas[: choice.writes_needed], is_replay)  # so that each answer to it is the same
+            visit.has_record = True
         case NotYetSupported(members):
             why = f"an older version runs on {', '.join(members)}"
             detail = f"Nothing was done: {why}. Upgrade all nodes first."

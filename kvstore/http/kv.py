@@ -177,6 +177,7 @@ class KeyValue:
         if choice.at_least:
             self._backend.write_above(choice.at_least)
         if choice.keep_ttl or choice.idempotency or IDEMPOTENCY_KEY in visit.head.headers:
+            visit.body = value or b""
             visit.follow(edits.write(visit, Set(value, content_type, choice.keep_ttl)))
             return
         level, needed, timeout_s = choice.level, choice.writes_needed, choice.timeout_s

@@ -11,7 +11,6 @@ import asyncio
 import re
 import secrets
 import zlib
-from collections.abc import Awaitable, Callable
 from functools import partial
 from hashlib import blake2b
 from typing import Any
@@ -31,6 +30,7 @@ from kvstore.http.answers import REPLAYED, Answer, Problem, problem_of
 from kvstore.http.backend import MemberState, outcome_of
 from kvstore.http.conditions import IDEMPOTENCY_KEY, IF_ABSENT
 from kvstore.http.dispatch import Visit
+from kvstore.http.replays import Serve, read_record
 from kvstore.idempotency import legacy
 from kvstore.idempotency.fingerprints import VERSION, Fingerprints, Match, of_http_request
 from kvstore.paths import BATCH, LISTING, RANDOM_KEY
@@ -42,8 +42,6 @@ LOOK_S, INSIST_S = 0.05, 0.25
 _KEY = re.compile("[ -~]{1,255}")
 _WORTH_ANOTHER_TRY = (401, 503, 507)
 _NO_FINGERPRINTS = Fingerprints(b"", b"")
-
-Serve = Callable[[Visit], Awaitable[Answer]]
 
 
 def has_key(visit: Visit) -> bool:
@@ -101,6 +99,8 @@ def remembered(serve: Serve, body_bytes_max: int) -> Serve:
         visit.body = await visit.read(body_bytes_max)
         refuse_weak_auto(visit)
         memory = _Memory(visit, _fingerprints_of(visit, visit.body))
+        if visit.is_replay_only:
+            return await memory.replay()
         if visit.head.raw_path.startswith(BATCH):  # only a batch records a large response, which a retry loads
             await visit.service.budget.reserve_key(visit, memory.key)
         return await memory.claim() or await memory.keep(serve)
@@ -127,6 +127,15 @@ class _Memory:
         run = secrets.token_bytes(8) + b"".join(self._slots("self"))
         self._running = _Note(request.legacy, run, versioned_fingerprint=request.versioned)
         self._terms = Level.STRONG, visit.service.view.topology.majority, visit.choice.timeout_s
+
+    async def replay(self) -> Answer:
+        """Return the first response without claiming the key. Raises Problem, NoRecord or Unreadable."""
+        record = (await read_record(self._visit, self.key)).record
+        assert record is not None
+        self._visit.has_record = self._visit.is_compared = True
+        if (answer := self._response_in(msgpack.decode(record.value or b"", type=_Note))) is None:
+            raise _still_running()
+        return answer
 
     def _response_in(self, note: _Note) -> Answer | None:
         """Return the recorded response, or None while the first request runs. Raises Problem for another request."""

@@ -18,6 +18,7 @@ from kvstore.http.overload import NODE, VITAL
 from kvstore.http.parameters import Parameters, decode_key, decode_name
 from kvstore.http.reference import Reference
 from kvstore.http.repeats import remembered
+from kvstore.http.replays import replaying
 from kvstore.http.txn import post_txn
 from kvstore.http.watch import Streams
 from kvstore.limits import BATCH_BODY_BYTES_MAX
@@ -70,10 +71,12 @@ def routes(service: Service, streams: Streams) -> Routes:
         operation: str, serve: Serve, parameters: Parameters, check: Check = answerable, kind: str = "lock"
     ) -> Route:
         serve = remembered(serve, VOTE_BODY_BYTES_MAX)
-        return Route(counted(metrics, operation, serve), LOCK, kind, parameters, decode_name, check)
+        return Route(
+            counted(metrics, operation, serve), LOCK, kind, parameters, decode_name, check, replay=replaying(serve)
+        )
 
     def of_edit(serve: Serve, needs: Need, parameters: Parameters) -> dict[str, Route]:
-        return {"POST": Route(serve, needs, "write", parameters, decode_key, accepts_json)}
+        return {"POST": Route(serve, needs, "write", parameters, decode_key, accepts_json, replay=replaying(serve))}
 
     def of_members(serve: Serve) -> Route:
         return Route(serve, ADMIN, NODE, nothing, check=unencoded)
@@ -84,8 +87,10 @@ def routes(service: Service, streams: Streams) -> Routes:
         named={
             KEYS: {
                 **readable(Route(kv.get, READ, "read", known["read"], decode_key, begin=kv.begin_get)),
-                "PUT": Route(kv.put, WRITE, "write", known["put"], decode_key, begin=kv.begin_put),
-                "DELETE": Route(kv.delete, WRITE, "write", known["delete"], decode_key),
+                "PUT": Route(
+                    kv.put, WRITE, "write", known["put"], decode_key, begin=kv.begin_put, replay=replaying(edits.put)
+                ),
+                "DELETE": Route(kv.delete, WRITE, "write", known["delete"], decode_key, replay=replaying(edits.delete)),
             },
             INCR: of_edit(edits.incr, READ_WRITE, known["incr"]),
             APPEND: of_edit(edits.append, WRITE, known["append"]),
@@ -116,7 +121,9 @@ def routes(service: Service, streams: Streams) -> Routes:
         pages={
             LISTING: {
                 **readable(Route(list_keys, READ_SOME, "page", known["listing"], check=answerable)),
-                "DELETE": Route(delete_all, READ_WRITE_ALL, "batch", known["sweep"], check=answerable),
+                "DELETE": Route(
+                    delete_all, READ_WRITE_ALL, "batch", known["sweep"], check=answerable, replay=replaying(delete_all)
+                ),
             },
             COUNT: readable(Route(prefixes.count, READ_SOME, "page", known["count"], check=answerable)),
             REPLICAS: readable(Route(replicas.list_compared, READ_SOME, "page", known["replicas"], check=answerable)),
@@ -124,9 +131,9 @@ def routes(service: Service, streams: Streams) -> Routes:
                 Route(replicas.show_values, READ_KEY, "page", known["values"], check=answerable)
             ),
             WATCH: readable(Route(streams.serve, READ_SOME, "watch", known["watch"], check=refuse_fence)),
-            TXN: {"POST": Route(post_txn, EACH, "batch", known["txn"], check=sendable)},
+            TXN: {"POST": Route(post_txn, EACH, "batch", known["txn"], check=sendable, replay=replaying(post_txn))},
             HELD_LOCKS: readable(Route(list_held, LOCK_SOME, "lock", known["locks"], check=answerable)),
-            BATCH: {"POST": Route(batch, EACH, "batch", known["batch"], check=sendable)},
+            BATCH: {"POST": Route(batch, EACH, "batch", known["batch"], check=sendable, replay=replaying(batch))},
             "/v1/repair": {"POST": Route(node_pages.repair, ADMIN, NODE, known["repair"], check=accepts_json)},
             CLUSTER: readable(Route(node_pages.overview, TOKEN, NODE, nothing, check=accepts_json)),
             f"{CLUSTER}/homes": readable(Route(node_pages.homes, TOKEN, NODE, nothing, check=accepts_json)),

@@ -127,7 +127,7 @@ def _parse(visit: Visit, body: bytes) -> tuple[list[tuple[bytes, Edit]], list[Me
 
 def _edit(visit: Visit, written: _Comparison | _Operation, place: Members) -> tuple[bytes, Edit]:
     try:
-        return checks.key(written.key.encode()), written.edit(visit.service.value_bytes_max)
+        return checks.key(written.key.encode()), written.edit(visit.value_bytes_max)
     except KvstoreError as refusal:
         raise Problem(refusal.code, refusal.detail, **refusal.fields, **place) from None
 

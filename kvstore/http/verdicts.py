@@ -6,12 +6,13 @@ from collections.abc import Callable, Sequence
 from functools import partial
 
 from kvstore.cluster.protocol.edits import Edit
-from kvstore.cluster.protocol.intents import Applied
+from kvstore.cluster.protocol.intents import Applied, decision_of
 from kvstore.cluster.transactions.outcomes import Ended, NameReused
 from kvstore.http import repeats
 from kvstore.http.answers import Problem
 from kvstore.http.conditions import Preconditions
 from kvstore.http.dispatch import Visit
+from kvstore.http.replays import NoRecord, read_record
 from kvstore.idempotency import legacy
 from kvstore.idempotency.fingerprints import Fingerprints, Match, cannot_compare, of_edits
 
@@ -38,9 +39,19 @@ def _fingerprints(
     return Fingerprints(of_edits(edits, conditions), own, lambda: map(at_limit, limits), is_exhaustive=not limits)
 
 
-def replay(found: NameReused, request: Fingerprints, edit_count: int) -> Ended:
+async def read(visit: Visit, first_key: bytes) -> NameReused:
+    """Read the verdict without locking any key. Raises NoRecord or Unreadable."""
+    found = await read_record(visit, repeats.once_of(visit).register(first_key, visit.service.view.topology.partitions))
+    if (verdict := decision_of(found.record).verdict) is None:  # the register lists only aborted attempts
+        raise NoRecord
+    visit.has_record = True
+    return NameReused(verdict, found.replicas)
+
+
+def replay(visit: Visit, found: NameReused, request: Fingerprints, edit_count: int) -> Ended:
     """Return the recorded outcome if the verdict belongs to this request. Raises Problem otherwise."""
     verdict, answer = found.verdict, found.verdict.answer
+    visit.has_record = visit.is_compared = True
     match = request.match(verdict.versioned_fingerprint, verdict.fingerprint)
     if match is Match.SAME:
         return Ended(answer, found.replicas, is_replay=True)
