@@ -40,7 +40,7 @@ def test_every_error_that_applications_are_told_has_its_exit_code() -> None:
         "TooLarge": 2,
         "Unsupported": 2,
         "NotAllowed": 7,
-        "QuorumUnavailable": 5,
+        "VersionLost": 5,
         "Overloaded": 5,
         "DiskFull": 5,
         "VersionMismatch": 4,

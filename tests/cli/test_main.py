@@ -153,7 +153,7 @@ def test_every_refusal_of_a_node_has_its_exit_code() -> None:
     refused = {code: error_of_fields(status, {"code": code}, {}, False) for code, (status, _) in CODES.items()}
     exits = {code: int(exit_code_of(error)) for code, error in refused.items() if error.status != 500}
     by_status = {400: 2, 401: 7, 403: 7, 408: 5, 409: 4, 410: 4, 412: 4, 429: 7, 503: 5, 504: 6, 505: 6, 507: 5}
-    by_code = {"not-found": 3, "no-value": 4}
+    by_code = {"not-found": 3, "no-value": 4, "version-lost": 5}
     assert exits == {code: by_status.get(refused[code].status or 0, 2) for code in exits} | by_code
 
 

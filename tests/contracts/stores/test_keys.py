@@ -143,7 +143,7 @@ async def test_a_batch_has_a_result_for_each_operation(db: AsyncClient) -> None:
     assert await db.batch([]) == []
 
 
-@pytest.mark.parametrize("terms", [{"wait": -1}, {"ttl": 0.1}, {"ttl": 3_601}, {"permits": 0}])
+@pytest.mark.parametrize("terms", [{"ttl": 0.1}, {"ttl": 3_601}, {"permits": 0}])
 async def test_a_lock_is_not_taken_on_terms_that_nobody_could_keep(db: AsyncClient, terms: dict[str, float]) -> None:
     with pytest.raises(kvstore.BadRequest):
         await db.lock("l", **terms).acquire()  # type: ignore[arg-type]

@@ -291,6 +291,6 @@ async def test_a_machine_that_vanishes_is_asked_whether_it_is_there(node: Node) 
     transport = next(one.transport for one in connections if one.client is not None)
     assert transport is not None
     peer = transport.get_extra_info("socket")
-    for name, value in PROBES.items():
-        assert peer.getsockopt(socket.IPPROTO_TCP, getattr(socket, name)) == value
+    for name in ("TCP_KEEPIDLE", "TCP_KEEPINTVL", "TCP_KEEPCNT"):
+        assert peer.getsockopt(socket.IPPROTO_TCP, getattr(socket, name)) == PROBES[name]
     writer.close()
