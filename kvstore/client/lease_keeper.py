@@ -19,9 +19,9 @@ from kvstore.client.values import Lease
 from kvstore.errors import KvstoreError, LockLost, NotAllowed
 
 RENEWED_AFTER = 1 / 3
-"""Of the lease: two tries may fail and the third still comes in time."""
+"""The share of the lease after which it is renewed. Two attempts may fail, and the third is still in time."""
 RETRY_AFTER = 1 / 20
-"""Of the lease: how soon a renewal that failed is tried again."""
+"""The share of the lease after which a failed renewal is retried."""
 
 Clock = Callable[[], float]
 """Seconds that never go back, such as time.monotonic."""
@@ -35,7 +35,7 @@ class LeaseKeeper:
     def __init__(
         self, store: Store, lease: Lease, sent_s: float, on_lost: Callable[[], None], clock: Clock = time.monotonic
     ) -> None:
-        """sent_s: when what got the lease was sent, by the clock. on_lost is called once, by start()'s task."""
+        """sent_s is when the request for the lease was sent. The renewal task calls on_lost at most once."""
         self.lease = lease
         self._store, self._clock, self._on_lost = store, clock, on_lost
         self._since_s = sent_s
@@ -60,16 +60,16 @@ class LeaseKeeper:
 
     @property
     def left_s(self) -> float:
-        """Until the lease is over if it is not renewed; below 0 when it is."""
+        """The seconds until the lease expires unless it is renewed. Negative once it has expired."""
         return self._since_s + self.lease.ttl - self._clock()
 
     @property
     def due_in_s(self) -> float:
-        """Until it is time for the next renewal; below 0 when it was."""
+        """The seconds until the next renewal is due. Negative if it is overdue."""
         return self._since_s + self.lease.ttl * RENEWED_AFTER - self._clock()
 
     def lost(self) -> LockLost:
-        """What who holds it no longer is told."""
+        """Return the error that tells the former holder why the lock was lost."""
         why = self._lost_because or "its lease is over, and it was not renewed in time"
         detail = f"The lock {self.lease.name!r} is no longer held: {why}. Others may hold it; stop what it guards."
         lost = LockLost(detail, fence=self.lease.fence)
@@ -77,7 +77,7 @@ class LeaseKeeper:
         return lost
 
     async def renew(self) -> None:
-        """Begins the lease anew. Raises LockLost, and what the store raises: then it runs on as it did."""
+        """Renew the lease. Raises LockLost, or an error of the store, after which the old lease still counts."""
         sent_s, left_s = self._clock(), self.left_s
         if not self.is_held:
             raise self.lost()
