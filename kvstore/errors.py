@@ -307,7 +307,7 @@ KIND_OF_CODE: dict[str, type[KvstoreError]] = {
     "token-exists": Exists,
     **dict.fromkeys(("change-refused", "restore-refused", "snapshot-gone"), ConditionFailed),
     "idempotency-key-reused": BadRequest,
-    **dict.fromkeys(("slow-body", "not-yet-supported"), Unavailable),
+    **dict.fromkeys(("slow-body", "not-yet-supported", "restore-unfinished"), Unavailable),
 }
 """Which error a code of the HTTP API is."""
 

@@ -172,6 +172,7 @@ class Writer:
                 self._keep_as_fact(self._connection, cut_short)
             if not has_history_column(self._connection):
                 self._play(self._connection, partial(self._connection.execute, schema.ADD_HISTORY_COLUMN))
+                self._empty_log(self._connection)
         except (sqlite3.Error, OSError, NotNow) as error:
             kind = FolderDamaged if is_malformed(error) else FolderUnusable
             raise kind(

@@ -55,7 +55,7 @@ def test_every_option_is_an_environment_variable_too() -> None:
         if isinstance(parameter, click.Option) and parameter.envvar is None
     }
     credentials = {"--token", "--token-file", "--ca", "--cert", "--key"}  # the client reads their variables
-    for loss in ("cluster recover --accept-data-loss", "delete --prefix", "delete --all"):
+    for loss in ("cluster recover --accept-data-loss", "restore --accept-partial", "delete --prefix", "delete --all"):
         mute.remove(loss)
     assert {option.split()[0] for option in mute if option.endswith(" --file")} == {"kvstore", "put", "get", "list"}
     mute = [option for option in mute if not option.endswith("trace --write")]  # no variable makes a look a write

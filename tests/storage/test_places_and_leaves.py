@@ -61,7 +61,7 @@ async def test_a_range_of_places_is_a_range_of_an_index(
 async def test_an_update_leaves_the_index_by_place_alone(tmp_path: Path) -> None:
     database = await written(tmp_path)
     ((root,),) = ask(database, "SELECT rootpage FROM sqlite_master WHERE name = 'records_by_place'")
-    program = ask(database, f"EXPLAIN {schema.upsert_records(1)}", *[1] * 12)
+    program = ask(database, f"EXPLAIN {schema.upsert_records(1)}", *[1] * 13)
     (cursor,) = [step[2] for step in program if step[1] == "OpenWrite" and step[3] == root]
     touched = [step[1] for step in program if str(step[1]).startswith("Idx") and step[2] == cursor]
     assert touched == ["IdxInsert"], "that of a new row, and no deletion"

@@ -21,6 +21,7 @@ from kvstore.durations import duration_text
 from kvstore.errors import ConditionFailed
 from kvstore.limits import DEFAULT_CONTENT_TYPE
 from kvstore.paths import value_members
+from kvstore.size_limits import check_sent
 
 JSON = {"Content-Type": "application/json"}
 _CONTROL_BYTES = bytes(set(range(32)) - set(b"\b\t\n\f\r"))
@@ -62,7 +63,9 @@ def request_of(step: Step, terms: Terms, *, may_repeat: bool = False) -> Request
 
 
 def transaction_of(compare: Sequence[Compare], steps: Sequence[Step], terms: Terms) -> Request:
-    """One that only reads may be repeated."""
+    """Build the request for a transaction. One that only reads may be repeated. Raises TooLarge."""
+    values = (getattr(part, "value", None) for part in (*compare, *steps))
+    check_sent(sum(len(bytes_of(value)) for value in values if value is not None))
     said = {"compare": [*map(_comparison_json, compare)], "operations": [*map(operation_json, steps)]}
     only_reads = all(isinstance(step, Get) for step in steps)
     return Request("POST", paths.TXN, query_of(terms), JSON, msgspec.json.encode(said), only_reads)

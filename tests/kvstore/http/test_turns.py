@@ -60,11 +60,11 @@ async def test_each_task_and_each_thread_of_a_client_has_its_own(node: Node) -> 
             with pytest.raises(kvstore.VersionMismatch):
                 client.put("k", value, if_match=STALE)
 
-    async with kvstore.connect_async(f"127.0.0.1:{node.port}") as client:
+    async with kvstore.connect_async(f"127.0.0.1:{node.port}", idempotent=False) as client:
         one, other = asyncio.Event(), asyncio.Event()
         first = asyncio.create_task(try_twice(client, one, other))
         await one.wait()
         await asyncio.gather(first, try_twice(client, other, other))
-    with kvstore.connect(f"127.0.0.1:{node.port}") as blocking:
+    with kvstore.connect(f"127.0.0.1:{node.port}", idempotent=False) as blocking:
         await asyncio.to_thread(try_here, blocking)
     assert {request.value: request.turn for request in seen} == {b"": 0, b"5": 5, b"6": 6, b"7": 7}
