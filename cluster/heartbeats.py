@@ -14,7 +14,7 @@ from math import inf
 from kvstore.cluster.link.transport import ask
 from kvstore.cluster.membership.failure_detector import HEARTBEAT_INTERVAL_S
 from kvstore.cluster.membership.fitness import Bar
-from kvstore.cluster.protocol.messages import PRECEDENCE_PROTOCOL, Alive, Answer, Heartbeat, Respond
+from kvstore.cluster.protocol.messages import LATEST_PROTOCOL, Alive, Answer, Heartbeat, Respond
 from kvstore.cluster.repair.amnesia.recollection import Recollection
 from kvstore.cluster.repair.parts import Parts
 from kvstore.cluster.snapshots.restore_status import RestoreStatus
@@ -75,7 +75,7 @@ class Heartbeats:
         wall_ms, sequence, highest = self._clock.wall_ms(), recollection.sequence, parts.context.ballots.highest
         recall = recollection.recall(beat)
         alive = Alive(
-            wall_ms, sequence, self._bars, told, highest, is_noted, recall, PRECEDENCE_PROTOCOL, self._restore.state
+            wall_ms, sequence, self._bars, told, highest, is_noted, recall, LATEST_PROTOCOL, self._restore.state
         )
         respond(token, alive)
 
@@ -104,7 +104,7 @@ class Heartbeats:
             slot,
             incarnation,
             boot,
-            PRECEDENCE_PROTOCOL,
+            LATEST_PROTOCOL,
             self._restore.state,
         )
 

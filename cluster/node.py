@@ -27,6 +27,7 @@ from kvstore.cluster.coordination.writing.forwarding import Forwards
 from kvstore.cluster.coordination.writing.merge_back import MergeBack
 from kvstore.cluster.coordination.writing.primary import Primary
 from kvstore.cluster.coordination.writing.succession import Succession
+from kvstore.cluster.coordination.writing.unprepared import UnpreparedPuts
 from kvstore.cluster.coordination.writing.weak_writing import WeakWriter
 from kvstore.cluster.heartbeats import Heartbeats
 from kvstore.cluster.link.transport import Transport, ask
@@ -179,7 +180,13 @@ class ClusterNode:
         self._in_touch_s = inf
         """When this node ran last and saw a majority; nothing is late before the first beat."""
         self.primary = Primary(
-            self.context, self.prepared, topology, self._company, clock_offset_max_s=clock_offset_max_s
+            self.context,
+            self.prepared,
+            topology,
+            self._company,
+            clock_offset_max_s=clock_offset_max_s,
+            unprepared=UnpreparedPuts(self.ballots, slot, clock_offset_max_s),
+            floor_of=self._floor_of,
         )
         self.forwards = Forwards(self.primary, self.fitness, topology, slot, clock)
         self.merge_back = MergeBack(self.context, topology, commits.forget)
@@ -302,6 +309,7 @@ class ClusterNode:
             self._commits.set_fact(*fact)
         self._enter(topology)
         self.context.epoch = topology.epoch
+        self.primary.unprepared.topology_changed()
         move = topology.last_move
         log.info("entered an epoch", epoch=topology.epoch, phase=move and move.phase.value, steps=move and move.steps)
         pairs = zip(before.replica_slots, topology.replica_slots, strict=True)
@@ -444,6 +452,11 @@ class ClusterNode:
                 self._tasks.spawn(self._succession.hand_over(request, respond, token), "hand over as primary")
             case _:
                 self._tasks.spawn(self.mover.holdings.answer(request, respond, token), "answer a stream")
+
+    def _floor_of(self, key: bytes) -> int:
+        """Return the ballot up to which some replica may have purged the tombstones of the key's partition."""
+        partition = self.trees.partition_of(key)
+        return max(self.marks.floors.get(partition, 0), self.replica.gates.sealed(partition))
 
     async def _tell_figures(self, respond: Respond, token: int) -> None:
         respond(token, Stats(await self._figures()) if self._figures else Unfit("nobody measures this node"))

@@ -32,6 +32,7 @@ import msgspec
 from kvstore.cluster.levels import Level
 from kvstore.storage.engine import ScanEntry
 from kvstore.storage.record import Number, Record
+from kvstore.storage.request_log import RequestId
 
 
 class ConditionKind(IntEnum):
@@ -94,6 +95,8 @@ class WriteRequest(msgspec.Struct, frozen=True, gc=False):
     turn: Number = 0
     """That of the Conflict which was the answer to the try before, if this is one more: who has tried for longest goes
     first. See coordination/writing/contests.py."""
+    request: RequestId | None = None
+    """Makes a strong write safe to retry (protocol/retries.py)."""
 
     def expires_at_ms(self, now_ms: int) -> int:
         """When the value expires, in Unix milliseconds, if the request is begun now; 0 is never."""

@@ -85,6 +85,8 @@ class Row(msgspec.Struct, frozen=True, array_like=True, gc=False):
     expires_at_ms: int
     fences: int = 0
     """What stands for its fences (fences.digest_of); 0 where it has none."""
+    requests: int = 0
+    """The digest of its request log. Replicas can have different logs under the same ballot."""
 
 
 @dataclass(frozen=True, slots=True)

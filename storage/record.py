@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from kvstore.storage.ballot import NONE, Ballot
 from kvstore.storage.fences import Fences, joined
+from kvstore.storage.request_log import RequestLog, inheriting
 
 Number = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
 """What fits a column of the database."""
@@ -55,6 +56,8 @@ class Record(msgspec.Struct, frozen=True, array_like=True, gc=False):
     only grow, and outlive it."""
     lineage: Lineage | None = None
     """None for a write that did not depend on the record before it."""
+    requests: RequestLog | None = None
+    """The key's recent retry-safe writes and their results."""
 
     @property
     def value_origin(self) -> int:
@@ -90,8 +93,13 @@ class Record(msgspec.Struct, frozen=True, array_like=True, gc=False):
         return self if together is self.fences else replace(self, fences=together)
 
     def without_fences(self) -> Record:
-        """The write alone, without what the key has seen; itself (`is`) where that is nothing."""
-        return self if self.fences is None else replace(self, fences=None)
+        """Return the write alone, without the key's fences and request log; itself (`is`) if it has neither."""
+        return self if self.fences is None and self.requests is None else replace(self, fences=None, requests=None)
+
+    def inheriting(self, earlier: Record) -> Record:
+        """Return this record with the requests of `earlier` that its log lacks; itself (`is`) if there are none."""
+        log = inheriting(self.requests, earlier.requests)
+        return self if log is self.requests else replace(self, requests=log)
 
     def is_expired(self, now_ms: int) -> bool:
         """Whether its value counts as a tombstone at that Unix time in milliseconds."""

@@ -94,7 +94,8 @@ class Coordinator:
         if request.fence is not None:
             refusal: WriteOutcome | None = self._why_not_here(request)
             refusal = refusal or await self.why_not_under(request.fence, request.key, left_s)
-            if refusal is not None:
+            # The key refuses a stale fence too, unless its log shows that an earlier attempt was applied.
+            if refusal is not None and not (request.request is not None and isinstance(refusal, Conflict)):
                 return refusal
             left_s -= self._context.clock.monotonic_s() - began_s
         outcome: asyncio.Future[WriteOutcome] = asyncio.get_running_loop().create_future()
@@ -358,4 +359,14 @@ class _Reading:
 
 def _put_of(request: WriteRequest, now_ms: int) -> Put:
     moment_ms = request.expires_at_ms(now_ms)
-    return Put(request.value, request.content_type, request.condition, moment_ms, now_ms, request.fence, request.turn)
+    return Put(
+        request.value,
+        request.content_type,
+        request.condition,
+        moment_ms,
+        now_ms,
+        request.fence,
+        request.turn,
+        False,
+        request.request,
+    )

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from enum import IntFlag
 
-from kvstore.cluster.protocol.messages import MOVING_PROTOCOL, PRECEDENCE_PROTOCOL
+from kvstore.cluster.protocol.messages import LATEST_PROTOCOL, MOVING_PROTOCOL
 
 
 class Bar(IntFlag):
@@ -106,7 +106,7 @@ class Roster:
         self._unwritable: set[int] = set()
         self.bars: dict[int, Bar] = {}
         """What each peer last said of itself, by slot."""
-        self.protocols = {own_slot: PRECEDENCE_PROTOCOL}
+        self.protocols = {own_slot: LATEST_PROTOCOL}
         """The highest that each has said that it speaks, by slot."""
 
     def can_move(self, slot: int) -> bool:

@@ -231,7 +231,11 @@ def compare(
         source, row = first, sources[first].get(key)
         for slot in others:
             other = sources[slot].get(key)
-            if row is None or other is None or (other.ballot, other.fences) != (row.ballot, row.fences):
+            if (
+                row is None
+                or other is None
+                or (other.ballot, other.fences, other.requests) != (row.ballot, row.fences, row.requests)
+            ):
                 row = None
             elif other.promised > row.promised:
                 source, row = slot, other

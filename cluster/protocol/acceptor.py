@@ -35,6 +35,12 @@ And one about fences (storage/fences.py), which are the key's and not the record
    written since, and by whom. An accept that knew of fewer is not told that its next ballot is promised: its
    proposer would hold the next write against those alone.
 
+And one about request logs (retries.py):
+
+6. A record that was proposed without a prepare inherits the requests of the record that it replaces, as unknown. So
+   every majority remembers a request that a majority accepted. As with fences, an accept that knew of fewer is not
+   told that its next ballot is promised.
+
 Rules of this file: no I/O, no clock, no chance, and nothing is changed: states go in, states come out.
 """
 
@@ -43,7 +49,7 @@ from __future__ import annotations
 import msgspec
 
 from kvstore.cluster.protocol.messages import Accept, Accepted, Prepare, Promised, Refused, Reply, Unfit
-from kvstore.storage.ballot import NONE
+from kvstore.storage.ballot import NONE, ballot_of, unix_ms_of
 from kvstore.storage.record import Record, ReplicaState
 
 
@@ -81,9 +87,14 @@ class Acceptor:
             return Decision(state, self.refusal(state))
         promised = max(state.promised, message.next_ballot or record.ballot)
         displaced = held if self.displaces(held, record) else None
-        if held is not None and held.fences is not None:
-            record = self.fenced(record, held)
+        if held is not None and (held.fences is not None or held.requests is not None):
+            record = self.inheriting(self.fenced(record, held), held)
             displaced = displaced and displaced.without_fences()  # they stay here
+        if record.requests is not None and not message.next_ballot:
+            # A tombstone is purged when the floor passes its promise, which must not happen before it passes these ids.
+            newest_ms = max((entry.id.created_ms for entry in record.requests.entries), default=0)
+            if (record.value is None or record.expires_at_ms) and newest_ms > unix_ms_of(promised):
+                promised = ballot_of(newest_ms, 0, 0)
         is_promised = promised == message.next_ballot and self.knew_fences(message, record)
         reply = PROMISED_NEXT if is_promised else NOT_PROMISED_NEXT
         return Decision(ReplicaState(promised, record), reply, displaced)
@@ -94,7 +105,7 @@ class Acceptor:
         if state.origin != message.record.origin:
             return Decision(state, Unfit("one ballot came with two different writes; the sender is at fault"))
         promised = max(state.promised, message.next_ballot)
-        record = self.fenced(state.record, message.record)
+        record = self.inheriting(self.fenced(state.record, message.record), message.record)
         if promised != state.promised or record is not state.record:
             state = ReplicaState(promised, record)
         return Decision(state, Accepted(promised == message.next_ballot and self.knew_fences(message, record)))
@@ -111,7 +122,7 @@ class Acceptor:
         else:
             kept, displaced = record, held if self.displaces(held, record) else None
         if kept is not None and record is not None and held is not None:
-            kept = self.fenced(self.fenced(kept, held), record)
+            kept = self.fenced(self.fenced(kept, held), record).inheriting(held).inheriting(record)
         promised = max(promised, state.promised, kept.ballot if kept is not None else NONE)
         return Decision(ReplicaState(promised, kept, NONE if kept else state.floor), Accepted(False), displaced)
 
@@ -136,8 +147,14 @@ class Acceptor:
         """The record with the other's fences joined to its own; itself (`is`) where they add nothing."""
         return record.bearing(other.fences)
 
+    def inheriting(self, record: Record, earlier: Record) -> Record:
+        """Return the record with the logged requests that its proposer could not know (rule 6)."""
+        return record.inheriting(earlier)
+
     def knew_fences(self, message: Accept, record: Record) -> bool:
-        """Whether who sent this knew all fences of the record that is here now."""
+        """Return True if the sender knew all fences and all logged requests of the record that is here now."""
+        if record.requests is not message.record.requests and record.requests != message.record.requests:
+            return False
         return record.fences is None or self.fenced(message.record, record) is message.record
 
     def displaces(self, held: Record | None, record: Record) -> bool:

@@ -15,6 +15,7 @@ from kvstore.cluster.requests import ALWAYS, FENCES_MAX, Condition, Conflict, Fe
 from kvstore.storage.ballot import NONE, unix_ms_of
 from kvstore.storage.fences import joined
 from kvstore.storage.record import Lineage, Number, Record, is_intent
+from kvstore.storage.request_log import RequestId
 
 OLDEST = NONE + 1
 """The lowest ballot that there is: every write's is above it."""
@@ -35,6 +36,8 @@ class Put(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
     """See WriteRequest."""
     keeps_value: bool = False
     """True if the put stands for a run of touches (coordination/writing/coalescing.py)."""
+    request: RequestId | None = None
+    """Set if the write is safe to retry (retries.py)."""
 
     def apply(self, base: Record | None, ballot: int) -> Record | None:
         """The record to propose under this ballot, or None when the condition does not hold or the fence is too low."""
@@ -176,7 +179,12 @@ class Computed(msgspec.Struct, frozen=True, gc=False):
 
 def is_plain_put(change: object) -> bool:
     """Whether it asks for nothing but to be written."""
-    return type(change) is Put and change.condition == ALWAYS and change.fence is None
+    return type(change) is Put and change.condition == ALWAYS and change.fence is None and change.request is None
+
+
+def is_unconditional_put(change: object) -> bool:
+    """Return True for a put or a delete that has no condition and no fence. It may have a request id."""
+    return type(change) is Put and not change.condition.kind and change.fence is None
 
 
 def highest_seen(base: Record | None, fence: Fence) -> int:

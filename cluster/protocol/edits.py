@@ -16,6 +16,7 @@ from kvstore.cluster.protocol.changes import highest_seen, is_one_too_many
 from kvstore.cluster.requests import ALWAYS, Condition, Conflict, Fence
 from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Number, Record, is_intent
+from kvstore.storage.request_log import RequestId
 
 DIGITS_MAX = 1_000
 """Of a counter: reading a longer number takes time that grows with its square."""
@@ -96,6 +97,8 @@ class Edit(Struct, frozen=True, array_like=True, tag=4):
     """See WriteRequest."""
     now_ms: Number = 0
     """The coordinator's clock."""
+    request: RequestId | None = None
+    """Set if the edit runs alone and is safe to retry (retries.py)."""
 
     @property
     def writes(self) -> bool:

@@ -10,6 +10,7 @@ moved like one. Each of these changes may be proposed twice, and however late.
 from __future__ import annotations
 
 from msgspec import Struct, msgpack
+from msgspec.structs import replace
 
 from kvstore.cluster.protocol.edits import Edit, Edited, Failed, Ran, run, with_lineage
 from kvstore.cluster.requests import Overloaded
@@ -114,7 +115,7 @@ class Lock(Struct, frozen=True, array_like=True, tag=5):
         if is_intent(base) or not isinstance(ran := run(self.edits, base, ballot), Ran):
             return None
         after = with_lineage(ran.record, base, self.edits) if any(edit.writes for edit in self.edits) else None
-        intent = _encode(Intent(self.attempt, ballot, base, after))
+        intent = _encode(Intent(self.attempt, ballot, replace(base, requests=None), after))
         return Record(ballot, base.origin, False, intent, INTENT_TYPE, 0, ran.record.fences)
 
 

@@ -30,6 +30,9 @@ FIXED_PROTOCOL, MOVING_PROTOCOL, EDITING_PROTOCOL, INSPECTING_PROTOCOL, PRECEDEN
 """Versions of all this: with fixed members; with members that change; with edits, transactions and watches; with
 snapshots, traces and statistics; with primaries that heed a transaction's precedence. Each only adds messages, and
 fields at the end of others, which older nodes pass over; its messages go only to who has said that he speaks it."""
+REQUEST_LOG_PROTOCOL = 9
+"""Records have request logs, and puts and edits can have request ids (retries.py)."""
+LATEST_PROTOCOL = REQUEST_LOG_PROTOCOL
 KEY_BYTES_MAX = 1_024
 """Applications and peers are held to it. A key stands in the request line, three characters a byte when escaped: two
 of them fit aiohttp's 8,190."""

@@ -20,6 +20,7 @@ from typing import NamedTuple
 from kvstore.storage.ballot import NONE
 from kvstore.storage.fences import digest_of
 from kvstore.storage.record import Record, ReplicaState
+from kvstore.storage.request_log import RequestLog
 
 PREPARED_MS_MAX = 60_000
 """How old a prepared ballot may be used: a version's time, which people and weak writes see, is its ballot's."""
@@ -48,15 +49,15 @@ class PreparedBallots:
         expired_up_to(): the time of a ballot up to this one is no longer near enough to now to be a version's.
         """
         self.own_state, self.expired_up_to = own_state, expired_up_to
-        self._ballots: dict[bytes, tuple[int, int, int]] = {}
-        """Key -> the ballot, and ballot and digest of the fences of its base."""
+        self._ballots: dict[bytes, tuple[int, int, int, RequestLog | None]] = {}
+        """Key -> the ballot, and the ballot, the digest of the fences and the request log of its base."""
 
     def put(self, key: bytes, ballot: int, base: Record) -> None:
         """Remembers that a majority has `base` and promised `ballot`."""
         if len(self._ballots) >= PREPARED_MAX:
             for oldest in list(islice(self._ballots, PREPARED_STEP)):  # one by one, the search for it grows each time
                 del self._ballots[oldest]
-        self._ballots[key] = (ballot, base.ballot, digest_of(base.fences))
+        self._ballots[key] = (ballot, base.ballot, digest_of(base.fences), base.requests)
 
     def take(self, key: bytes, expired_up_to: int | None = None) -> Prepared | None:
         """The prepared ballot, gone from here; None if there is none or it is not worth trying.
@@ -69,7 +70,7 @@ class PreparedBallots:
         state = self.own_state(key)
         if state is None or (record := state.record) is None:
             return None
-        if (state.promised, record.ballot, digest_of(record.fences)) != found:
+        if (state.promised, record.ballot, digest_of(record.fences), record.requests) != found:
             return None
         return Prepared(found[0], record)
 

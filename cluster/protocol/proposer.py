@@ -34,6 +34,7 @@ What must not be lost between these lines, each found the hard way by somebody:
 * What an edit writes follows from what was there, and one origin must not name two values: a retry that meets anything
   but its own write, or what that was made of, is Uncertain. The steps of a transaction need none of this care, for
   twice is once to them: nothing is said of one that has not ended.
+* A write with a request id is recognised by the key's log, not by its origin, so it is simply tried again (retries.py).
 * A prepared ballot (promised with the last accept) is used only while this node's own replica still shows that
   promise and that record; see prepared.py.
 """
@@ -44,8 +45,9 @@ from collections.abc import Callable, Generator
 
 import msgspec
 
+from kvstore.cluster.protocol import retries
 from kvstore.cluster.protocol.acceptor import newest
-from kvstore.cluster.protocol.changes import OLDEST, Compute, Merge, Put, Settle, is_plain_put
+from kvstore.cluster.protocol.changes import OLDEST, Compute, Merge, Put, Settle, is_unconditional_put
 from kvstore.cluster.protocol.edits import Edit
 from kvstore.cluster.protocol.intents import Lock, TransactionStep
 from kvstore.cluster.protocol.messages import Accept, Accepted, Change, Held, Prepare, Promised, Read, Refused, Reply
@@ -53,7 +55,7 @@ from kvstore.cluster.protocol.prepared import Prepared, PreparedBallots
 from kvstore.cluster.protocol.quorum import Votes
 from kvstore.cluster.protocol.steps import Answers, Ask, Pause
 from kvstore.storage.ballot import NONE
-from kvstore.storage.record import Record
+from kvstore.storage.record import Record, is_intent
 
 
 class Chosen(msgspec.Struct, frozen=True, gc=False):
@@ -102,21 +104,27 @@ class Proposer:
         now_ms: Callable[[], int] = _no_clock,
         clock_offset_max_ms: int = 0,
         votes: Votes = len,
+        above: int = NONE,
+        floor: Callable[[], int] = lambda: NONE,
     ) -> None:
         """tick(above) gives a new ballot above that one; now_ms() this node's time, and without one nothing expires.
 
         clock_offset_max_ms: how far the clock of who asks for the change may be ahead of ours; it is not believed more.
+        above: every ballot is higher than this. floor() is the ballot up to which tombstones may have been purged.
         """
         self.key, self.change, self.majority, self._votes = key, change, majority, votes
         self._tick, self._prepared = tick, prepared
         self._now_ms, self._clock_offset_max_ms = now_ms, clock_offset_max_ms
-        self._above = change.record.origin if isinstance(change, Merge) else NONE
+        self._above = change.record.origin if isinstance(change, Merge) else above
+        self._request, self._partition_floor = retries.request_of(change), floor
+        self.may_be_applied = False
+        """True once an accept has carried the change, or the log has shown an earlier attempt of it."""
         self.sent: int | None = None
         """The origin of our value once an accept bears it: from here on nobody may say `not applied`."""
         self._sent_under = NONE
         """The lowest ballot of our accepts that may have been chosen."""
         self._over: Record | None = None
-        self._is_repeatable = isinstance(change, TransactionStep)
+        self._is_repeatable = isinstance(change, TransactionStep) or self._request is not None
         self._floor = NONE
         """Up to here the key may have been deleted for good, as those say that promised the last ballot."""
         self.promised = self.accepted = 0
@@ -127,6 +135,7 @@ class Proposer:
 
         It asks for that accept once more: who has it says so, and it is one accept all the same.
         """
+        self.may_be_applied = self._request is not None
         if not self._is_repeatable:
             self.sent, self._sent_under = begun.record.origin, begun.record.ballot
         ended = yield from self._ask_to_accept(begun, is_new=True)
@@ -159,10 +168,12 @@ class Proposer:
             if self.is_uncertain(base):
                 return Uncertain(self.sent or NONE, ())
             told, base = base, self.marked(self.as_of_now(base), ballot)
-            is_changed = base is not told
+            if (step := self._apply_once(base, ballot)) is None:
+                return Uncertain(NONE, ())
+            base, record = step
+            is_changed = base is not told or self.may_be_applied
             if is_changed:
-                agreed = ()  # nobody has this tombstone, or this mark, yet
-            record = self._own_again(base, ballot) or self._apply(base, ballot)
+                agreed = ()  # nobody has this tombstone, mark or log yet, or an earlier accept must be ruled out
             if self.sent is not None:
                 agreed = ()  # ours may be on a minority: only a newer record on a majority rules it out
                 if record is None and base is None:
@@ -193,6 +204,7 @@ class Proposer:
             if not self.is_own(base):  # else an earlier accept of ours may have been chosen, and nothing rules it out
                 self._sent_under, self._over = ballot, base
             self.sent = proposal.origin
+        self.may_be_applied |= record is not None and self._request is not None
         # After a merge comes the next weak write, if anything: a promise would stand in its way.
         next_ballot = NONE if isinstance(self.change, Merge) else self._tick(ballot)
         return (yield from self._ask_to_accept(Accept(self.key, proposal, next_ballot), record is not None))
@@ -266,9 +278,26 @@ class Proposer:
         if base is None and isinstance(self.change, Put | Edit | Lock):  # nobody's write: see Settle.marked
             base = Record(ballot, max(self._floor, OLDEST), False, None)
         record = None if self.is_deleted_for_good(base) else self.change.apply(base, ballot)
+        record = record and retries.successor(self.change, base, record)
         if record is None or self.sent is None or isinstance(self.change, Merge):  # a merge chooses its own origin
             return record
         return msgspec.structs.replace(record, origin=self.sent)
+
+    def _apply_once(self, base: Record | None, ballot: int) -> tuple[Record | None, Record | None] | None:
+        """Return the base to settle and the record to propose. Return None if the log may have lost the request."""
+        if self._request is None:
+            return base, self._own_again(base, ballot) or self._apply(base, ballot)
+        assert isinstance(self.change, Put | Edit)
+        status = retries.look_up(base, self._request, max(self._floor, self._partition_floor()))
+        if status is retries.Status.UNKNOWN:
+            return None
+        if status is not retries.Status.NEW:
+            self.may_be_applied = True
+            return base, None
+        record = self._apply(base, ballot)
+        if record is not None or is_intent(base):
+            return base, record
+        return retries.refused(self.change, base or Record(ballot, max(self._floor, OLDEST), False, None)), None
 
     def _check_still_settled(self, base: Record | None) -> Generator[Ask, Answers, tuple[int, ...]]:
         """Before a refusal out of a prepared ballot: is `base` on a majority now?
@@ -298,19 +327,19 @@ class Proposer:
                 self._above = answer.highest
 
     def with_all_fences(self, base: Record | None, promises: list[tuple[int, Record | None]]) -> Record | None:
-        """The newest record, bearing the fences of all; itself (`is`) where there are none, or no more."""
+        """Return the newest record with the fences and logged requests of all; itself (`is`) if they add nothing."""
         if base is None:
             return None
         for _, record in promises:
-            if record is not None and record.fences is not None and record is not base:
-                base = base.bearing(record.fences)
+            if record is not None and record is not base:
+                base = base.bearing(record.fences).inheriting(record)
         return base
 
     def is_same(self, record: Record | None, base: Record | None) -> bool:
         """Whether a replica that holds the one holds the other: the same write, under the same ballot and fences."""
         if record is None or base is None:
             return record is base
-        return record.ballot == base.ballot and record.fences == base.fences
+        return record.ballot == base.ballot and record.fences == base.fences and record.requests == base.requests
 
     def _agreed(self, promises: list[tuple[int, Record | None]], base: Record | None) -> tuple[int, ...]:
         """The promising replicas, if all hold this very record; else nothing."""
@@ -324,10 +353,12 @@ def straight_accept(key: bytes, change: Change | Compute, prepared: Prepared, ne
     Whoever sends it has spent the ballot, and goes on with carry_on() unless a majority grants it.
     """
     base = prepared.base
-    if not isinstance(change, _STRAIGHT) or (base.expires_at_ms and not is_plain_put(change)):
+    if not isinstance(change, _STRAIGHT) or (base.expires_at_ms and not is_unconditional_put(change)):
         return None  # whether it has expired is for run() to say
+    if (request := retries.request_of(change)) is not None and retries.look_up(base, request) is not retries.Status.NEW:
+        return None
     record = change.apply(base, prepared.ballot)
-    return None if record is None else Accept(key, record, next_ballot)
+    return None if record is None else Accept(key, retries.successor(change, base, record), next_ballot)
 
 
 def is_plain_promise(reply: Reply) -> bool:
@@ -345,7 +376,7 @@ def accept_after_promises(key: bytes, put: Put, ballot: int, next_ballot: int) -
     """
     record = put.apply(None, ballot)
     assert record is not None, "a plain put has no condition and no fence"
-    return Accept(key, record, next_ballot)
+    return Accept(key, record if put.request is None else retries.unprepared(put.request, record), next_ballot)
 
 
 def _ballot(record: Record | None) -> int:

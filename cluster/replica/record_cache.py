@@ -21,6 +21,8 @@ PASSED_MAX = 8
 many whose commit is under way are met at a time: a key that is written all the time must not keep all others here."""
 STRAYS_MAX = 1_024
 """Keys of the round that are not here any more, beside as many as are here."""
+REQUEST_BYTES = 200
+"""The memory of one entry of a request log, and of the log itself."""
 FENCE_BYTES = 200
 """About what one fence costs: the lock's name, its number, their slot."""
 
@@ -98,6 +100,8 @@ class RecordCache:
                     size += len(record.value)
                 if record.fences is not None:
                     size += FENCE_BYTES * len(record.fences)
+                if record.requests is not None:
+                    size += REQUEST_BYTES * (1 + len(record.requests.entries))
             if size != entry.size:
                 self.size_bytes += size - entry.size
                 entry.size = size
@@ -143,4 +147,6 @@ def _size(key: bytes, state: ReplicaState) -> int:
             size += len(record.value)
         if record.fences is not None:
             size += FENCE_BYTES * len(record.fences)
+        if record.requests is not None:
+            size += REQUEST_BYTES * (1 + len(record.requests.entries))
     return size

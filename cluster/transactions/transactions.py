@@ -105,7 +105,9 @@ class Transactions:
                 continue
             refusal = await self._coordinator.why_not_under(edit.fence, key, deadline_s - self._now_s())
             if isinstance(refusal, Conflict):
-                if request.once is None:  # else the key refuses it, too, unless an earlier attempt got through
+                if (
+                    request.once is None and edit.request is None
+                ):  # else the key refuses it, too, unless an earlier attempt got through
                     return Ended(Failed(place, refusal), refusal.replicas)
             elif refusal is not None:
                 return refusal

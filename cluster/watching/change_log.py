@@ -55,8 +55,7 @@ class ChangeLog:
         is_whole = size <= VALUE_BYTES_MAX and record.content_type != INTENT_TYPE
         if not is_whole:
             record, size = record.without_value(), 0
-        if record.fences is not None:
-            record = record.without_fences()
+        record = record.without_fences()
         if self._room <= 0:
             self._pages.append([])
             self._room = PAGE_BYTES

@@ -143,6 +143,12 @@ class ClusterView(Protocol):
     """This node."""
     cluster_name: str
 
+    def supports_request_ids(self) -> bool:
+        """Return True unless a member runs a release that has no request logs."""
+
+    def request_time_ms(self) -> int | None:
+        """Return the time that clients should put into request ids, or None if they should not make any."""
+
     @property
     def is_restore_unfinished(self) -> bool:
         """Whether a restore is running or was interrupted, so that the cluster has only part of its data."""

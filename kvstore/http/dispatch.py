@@ -21,7 +21,7 @@ import structlog
 from aiohttp import web
 from multidict import CIMultiDictProxy, istr
 
-from kvstore import sessions
+from kvstore import request_ids, sessions
 from kvstore.access.attempts import Attempts
 from kvstore.access.audit import AuditLog
 from kvstore.access.keyring import ANYBODY, NOBODY
@@ -420,7 +420,9 @@ class Dispatcher:
         if second != self._second:
             self._second = second
             self._date_lines = f"Server: kvstore/{VERSION}\r\nDate: {http_date(second)}\r\n"
-        return f"X-Request-Id: {request_id}\r\n{self._date_lines}"
+        now_ms = self._view.request_time_ms()
+        time_line = "" if now_ms is None else f"{request_ids.CLUSTER_TIME}: {now_ms}\r\n"
+        return f"X-Request-Id: {request_id}\r\n{self._date_lines}{time_line}"
 
     def next_id(self) -> str:
         """For a request whose client has given it none."""
@@ -600,6 +602,8 @@ class Visit:
         """Return whether the fault is a refusal that an idempotency record could overrule."""
         if self.is_replay_only or self.route is None or self.route.replay is None:
             return False
+        if self.head.headers.get(IDEMPOTENCY_KEY, "").startswith(request_ids.PREFIX):
+            return False  # Its result is in the key's request log, which only a proposal can read reliably.
         is_refusal = isinstance(fault, KvstoreError) and not isinstance(fault, WrongToken)
         return is_refusal and IDEMPOTENCY_KEY in self.head.headers and self.head.method not in ("GET", "HEAD")
 

@@ -36,6 +36,7 @@ from kvstore.storage.ballot import version_text
 from kvstore.told import refusal_of_edit, rfc3339, verb_of
 
 Members = dict[str, Any]
+_OPERATIONS = {Set: b"set", Add: b"add", Append: b"append", Touch: b"touch"}
 
 
 async def incr(visit: Visit) -> Answer:
@@ -85,12 +86,16 @@ async def write(visit: Visit, action: Set | Add | Append | Touch) -> Answer:
     key, headers, choice = visit.name, visit.head.headers, visit.choice
     condition, narrower = write_condition(headers, choice.level)
     edit = Edit(action, condition, None, fence_of(headers, choice.level, is_read=False), choice.ttl_ms)
-    fingerprints = verdicts.fingerprints_of_write(visit, key, edit, narrower)
-    if not (fingerprints and isinstance(action, Set)):
+    request = None
+    if narrower is None and not (isinstance(action, Set) and action.tells_old):  # A log has no room for an old value.
+        operand = action.by.encode() if isinstance(action, Add) else getattr(action, "value", None)
+        request = repeats.request_id_of(visit, _OPERATIONS[type(action)], operand)
+    fingerprints = None if request else verdicts.fingerprints_of_write(visit, key, edit, narrower)
+    if not ((fingerprints or request) and isinstance(action, Set)):
         checks.require_strong("change that depends on the value", choice.level, "written")
     if narrower is not None and not visit.is_replay_only:
         condition = await _narrowed(visit, narrower)
-    edit = replace(edit, condition=condition, turn=turn_of(headers) or 0)
+    edit = replace(edit, condition=condition, turn=turn_of(headers) or 0, request=request)
     (result,), ended = await transact(visit, [(key, edit)], fingerprints)
     told = members_of(key, edit, result)
     told |= {"consistency": Level.STRONG, "acks": len(ended.replicas), "replicas": visit.service.view.topology.n}

@@ -26,7 +26,7 @@ from kvstore.cluster.requests import (
     WriteRequest,
     Written,
 )
-from kvstore.http import edits, sessions
+from kvstore.http import edits, repeats, sessions
 from kvstore.http.access import Page, page_within
 from kvstore.http.answers import (
     HINTED,
@@ -176,7 +176,11 @@ class KeyValue:
         condition, narrower, fence, content_type, turn = asked
         if choice.at_least:
             self._backend.write_above(choice.at_least)
-        if choice.keep_ttl or choice.idempotency or IDEMPOTENCY_KEY in visit.head.headers:
+        has_key, request = bool(choice.idempotency) or IDEMPOTENCY_KEY in visit.head.headers, None
+        if has_key and not choice.keep_ttl and narrower is None:
+            request = repeats.request_id_of(visit, b"delete" if value is None else b"put", value)
+            choice = visit.choice
+        if choice.keep_ttl or (has_key and request is None):
             visit.body = value or b""
             visit.follow(edits.write(visit, Set(value, content_type, choice.keep_ttl)))
             return
@@ -185,7 +189,17 @@ class KeyValue:
             own = visit.client.turns.pop(visit.name, 0)
             turn = own if turn is None else turn
         wanted = WriteRequest(
-            visit.name, value, content_type, level, needed, timeout_s, condition, choice.ttl_ms, fence, turn or 0
+            visit.name,
+            value,
+            content_type,
+            level,
+            needed,
+            timeout_s,
+            condition,
+            choice.ttl_ms,
+            fence,
+            turn or 0,
+            request,
         )
         if self._budget.try_reserve(visit, visit.name, len(value or b"")):
             self._begin_write(visit, wanted, narrower)

@@ -272,9 +272,9 @@ def _version(name: str, text: str) -> int:
 
 
 def _idempotency(text: str) -> str:
-    if text in ("required", "auto"):
+    if text in ("required", "auto", "logged"):
         return text
-    raise bad("idempotency", f"{text!a:.40} is neither required nor auto")
+    raise bad("idempotency", f"{text!a:.40} is neither required nor auto nor logged")
 
 
 def _count(text: str) -> int | str:

@@ -18,6 +18,7 @@ from typing import Any
 from msgspec import Struct, msgpack
 from msgspec.structs import replace
 
+from kvstore import request_ids
 from kvstore.checks import bad
 from kvstore.cluster import requests
 from kvstore.cluster.levels import Level
@@ -34,6 +35,7 @@ from kvstore.http.replays import Serve, read_record
 from kvstore.idempotency import legacy
 from kvstore.idempotency.fingerprints import VERSION, Fingerprints, Match, of_http_request
 from kvstore.paths import BATCH, LISTING, RANDOM_KEY
+from kvstore.storage.request_log import RequestId
 
 ASK_AGAIN = "It may be applied, now or later: send the same again, with the same Idempotency-Key, to find out."
 KEPT = " This answer is kept for its idempotency key: to have the request run again, give it another."
@@ -60,9 +62,26 @@ def once_of(visit: Visit, request: Fingerprints = _NO_FINGERPRINTS) -> Once:
     return Once(name, request.legacy, is_unique, request.versioned)
 
 
+def request_id_of(visit: Visit, operation: bytes, value: bytes | None = None) -> RequestId | None:
+    """Return the request id of a single-key write whose Idempotency-Key is one. Raises BadRequest.
+
+    Such a write is strong, and its result is kept in the key's own request log instead of an idempotency record.
+    """
+    key = visit.head.headers.get(IDEMPOTENCY_KEY, "").strip('"')
+    if (request := request_ids.parse(key, zlib.crc32(value or b"", zlib.crc32(operation)))) is None:
+        return None
+    view = visit.service.view
+    if visit.choice.level is not Level.STRONG:
+        refuse_weak_auto(visit)
+        visit.choice = visit.choice.strengthened(view.topology.majority)
+    if not view.supports_request_ids():
+        raise bad("idempotency", "a member runs an older release, which has no request logs; use another key")
+    return request
+
+
 def refuse_weak_auto(visit: Visit) -> None:
     """To be remembered takes a majority, which nobody has asked for there. Raises BadRequest."""
-    if visit.choice.idempotency == "auto" and visit.choice.level is not Level.STRONG:
+    if visit.choice.idempotency in ("auto", request_ids.LOGGED) and visit.choice.level is not Level.STRONG:
         raise bad("idempotency", "only strong writes are remembered; send it without")
 
 

@@ -8,6 +8,7 @@ from kvstore.cluster.link.transport import PeerTransport
 from kvstore.cluster.membership.fitness import WORDS, Bar
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.node import ClusterNode
+from kvstore.cluster.protocol.messages import REQUEST_LOG_PROTOCOL
 from kvstore.cluster.snapshots.restore_status import UNFINISHED
 from kvstore.config import NodeConfig
 from kvstore.http.backend import MemberState, MemberView
@@ -16,6 +17,7 @@ from kvstore.node.standing import Standing
 MEETING_S = 1.5
 """How long a node that has just started waits for all its peers before it calls itself ready: nodes that see
 different peers disagree on who is primary, and then strong writes of one key may duel instead of queueing."""
+OFFER_CHECK_MS = 200
 
 
 class NodeView:
@@ -34,6 +36,7 @@ class NodeView:
         self._clock, self._is_draining = transport.home.clock, is_draining
         self.slot, self.node_name, self.cluster_name = cluster.slot, config.name, config.cluster_name
         self._met_by_s = float("inf")
+        self._offers_ids, self._offer_checked_ms = False, 0
 
     def has_started(self) -> None:
         """From now on the node meets its peers."""
@@ -48,6 +51,21 @@ class NodeView:
     def is_restore_unfinished(self) -> bool:
         """See ClusterView."""
         return self._cluster.restore_status.is_unfinished
+
+    def supports_request_ids(self) -> bool:
+        """See ClusterView."""
+        return not self._cluster.transactions.older_members(REQUEST_LOG_PROTOCOL)
+
+    def request_time_ms(self) -> int | None:
+        """See ClusterView. Every response asks for this, so the members are checked only a few times a second."""
+        cluster = self._cluster
+        now_ms = cluster.ballots.now_ms()
+        if abs(now_ms - self._offer_checked_ms) > OFFER_CHECK_MS:
+            protocols = [cluster.roster.protocols.get(slot, 0) for slot in self.topology.by_slot]
+            is_clock_right = not cluster.fitness.bars & Bar.BAD_CLOCK
+            self._offers_ids = is_clock_right and min(protocols, default=0) >= REQUEST_LOG_PROTOCOL
+            self._offer_checked_ms = now_ms if self._offers_ids else 0
+        return now_ms if self._offers_ids else None
 
     @property
     def members(self) -> Sequence[MemberView]:

@@ -17,6 +17,7 @@ from kvstore.storage.fences import digest_of_packed
 from kvstore.storage.fences import pack as pack_fences
 from kvstore.storage.fences import unpack as unpack_fences
 from kvstore.storage.record import Hint, Lineage, Record, ReplicaState
+from kvstore.storage.request_log import RequestLog, digest_of_log
 from kvstore.storage.sqlite.integrity import header_checksum, hint_checksum, sealed, unsealed, value_checksum
 
 Row = tuple[Any, ...]
@@ -44,6 +45,7 @@ class _History(msgspec.Struct, array_like=True, gc=False):
     ballot: int
     """The ballot of the record that this describes. An older release replaces a record without updating the column."""
     lineage: Lineage | None = None
+    requests: RequestLog | None = None
 
 
 _pack_history = msgspec.msgpack.Encoder().encode
@@ -72,9 +74,9 @@ def record_row(key: bytes, state: ReplicaState) -> Row:
 
 def history_column(key: bytes, record: Record | None) -> bytes | None:
     """Return the history column for this record, with its own checksum, or None if there is nothing to store."""
-    if record is None or record.lineage is None:
+    if record is None or (record.lineage is None and record.requests is None):
         return None
-    return sealed(key, _pack_history(_History(record.ballot, record.lineage)))
+    return sealed(key, _pack_history(_History(record.ballot, record.lineage, record.requests)))
 
 
 def kept_row(key: bytes, record: Record) -> Row:
@@ -126,17 +128,21 @@ def state_of(row: Row) -> ReplicaState | Damaged:
     if len(row) > _HISTORY and row[_HISTORY] is not None:
         history = _unpack_history(unsealed(row[0], row[_HISTORY]) or b"")
         if history.ballot == ballot:
-            record = msgspec.structs.replace(record, lineage=history.lineage)
+            record = msgspec.structs.replace(record, lineage=history.lineage, requests=history.requests)
     return ReplicaState(promised, record)
 
 
 def listed_row(row: Row) -> engine.Row:
     """A row of a listing by place. No checksum is verified: a number that is none any more stands as 0."""
-    key, promised, ballot, origin, is_null, expires_at_ms, fences = row
+    key, promised, ballot, origin, is_null, expires_at_ms, fences, history = row
     numbers = [number if isinstance(number, int) else 0 for number in (promised, ballot, origin, expires_at_ms)]
     of_fences = digest_of_packed(fences) if isinstance(fences, bytes) else 0
     is_tombstone = bool(is_null) and numbers[1] != NONE
-    return engine.Row(key, numbers[0], numbers[1], numbers[2], is_tombstone, numbers[3], of_fences)
+    of_requests = 0
+    if isinstance(history, bytes) and isinstance(key, bytes) and (content := unsealed(key, history)) is not None:
+        decoded = _unpack_history(content)
+        of_requests = digest_of_log(decoded.requests) if decoded.ballot == ballot else 0
+    return engine.Row(key, numbers[0], numbers[1], numbers[2], is_tombstone, numbers[3], of_fences, of_requests)
 
 
 def damage_of(row: Row) -> str | None:

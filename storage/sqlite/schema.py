@@ -250,7 +250,7 @@ def scan_records(values: bool, bounded: bool) -> str:
 KEYS = "SELECT key FROM records WHERE key > ? ORDER BY key LIMIT ?"
 """By the index that a load goes by: it finds no key that this does not."""
 
-ROWS_BY_PLACE = """SELECT place, key, promised, ballot, origin, value IS NULL, expires_at_ms, fences
+ROWS_BY_PLACE = """SELECT place, key, promised, ballot, origin, value IS NULL, expires_at_ms, fences, history
     FROM records INDEXED BY records_by_place
     WHERE place >= ? AND place < ? AND (place, key) > (?, ?) ORDER BY place, key LIMIT ?"""
 """Parameters: the first place, the first behind the last, place and key to go on behind, limit. Doesn't read values."""

@@ -12,12 +12,14 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
+from kvstore.client.over_http.request_ids import Series
 from kvstore.cluster.coordination.drive import SWEEP_S
 from kvstore.cluster.levels import Level, majority
 from kvstore.cluster.locks.lock_state import Wish, token_digest
 from kvstore.cluster.locks.outcomes import LockGranted, LockLost
 from kvstore.cluster.locks.vote import Decision, Proposal, Voted
 from kvstore.cluster.node import ClusterNode
+from kvstore.cluster.protocol.intents import Applied
 from kvstore.cluster.requests import (
     ALWAYS,
     BadFence,
@@ -38,7 +40,10 @@ from kvstore.cluster.requests import (
     WriteRequest,
     Written,
 )
+from kvstore.cluster.transactions.outcomes import Ended
+from kvstore.storage.request_log import RequestId
 from tests.simulation.journal import Operation, Violation
+from tests.simulation.loop import WALL_START_MS
 from tests.simulation.machine import BROKEN, REFUSED, Broken, Refused
 
 if TYPE_CHECKING:
@@ -53,6 +58,15 @@ KINDS = ("read", "put", "delete", "cas", "weak", "eventual", "weak-read", "listi
 
 BURST_MAX = 12
 """Writes of one key at once."""
+
+
+def _result_of(outcome: Any) -> object:
+    """Return what all attempts of a write must agree on, or None if this outcome is not final."""
+    if isinstance(outcome, Ended):
+        return (
+            tuple(result.origin for result in outcome.answer.results) if isinstance(outcome.answer, Applied) else "no"
+        )
+    return outcome.version if isinstance(outcome, Written) else "no" if isinstance(outcome, Conflict) else None
 
 
 class Connection:
@@ -85,6 +99,8 @@ class Client:
         self.options, self.journal, self.loop = world.options, world.journal, world.loop
         self.known: dict[str, tuple[str | None, int]] = {}
         """Key -> value and version as it last read them."""
+        self._series = Series()
+        self._series.client = seed >> 4
         self.turns: dict[str, int] = {}
         """Key -> what it was told for its next try, where another wrote first."""
 
@@ -293,9 +309,37 @@ class Client:
         operation, request = self._begin_write(
             process, key, value, level=level, condition=condition, expected=expected, fence=fence
         )
-        outcome = await self.ask(host, lambda node: node.write(request), self.options.timeout_s)
+        if level is Level.STRONG and self.options.logged and self.random.random() < self.options.logged:
+            outcome = await self.retried(host, lambda node, id_: node.write(replace(request, request=id_)))
+        else:
+            outcome = await self.ask(host, lambda node: node.write(request), self.options.timeout_s)
         self._written(operation, host, outcome, condition)
         return operation
+
+    async def retried(self, host: int, send: Callable[[ClusterNode, RequestId], Coroutine[Any, Any, Any]]) -> Any:
+        """Send one write with a request id several times, as a client and a proxy would. Return its one outcome."""
+        random, series = self.random, self._series
+        number = series.next_number
+        series.next_number += 1
+        series.unfinished[number] = None
+        series.created_ms = max(series.created_ms, WALL_START_MS + int(self.loop.time() * 1000))
+        request = RequestId(series.client, number, series.created_ms, next(iter(series.unfinished)))
+
+        async def attempt(one: int, delay_s: float = 0.0) -> Any:
+            await asyncio.sleep(delay_s)
+            return await self.ask(one, lambda node: send(node, request), self.options.timeout_s)
+
+        copies = [attempt(self.node(), random.random() / 10)] if random.random() < 0.3 else []
+        outcomes = await asyncio.gather(attempt(host), *copies)
+        while len(outcomes) < 4 and random.random() < (0.3 if any(map(_result_of, outcomes)) else 0.9):
+            outcomes.append(await attempt(self.node(), random.random() / 3))
+        del series.unfinished[number]
+        results = [outcome for outcome in outcomes if _result_of(outcome)]
+        if len(set(map(_result_of, results))) > 1:
+            raise Violation(f"the attempts of {request} have different results: {results}")
+        if results:
+            return results[0]
+        return BROKEN if any(isinstance(one, Unknown | Broken) for one in outcomes) else outcomes[-1]
 
     def _begin_write(
         self,

@@ -23,10 +23,12 @@ from kvstore.cluster.coordination.coordinator import _Reading
 from kvstore.cluster.coordination.writing.batch import Batch, tell
 from kvstore.cluster.coordination.writing.forwarding import Forwarding
 from kvstore.cluster.coordination.writing.primary import Primary
+from kvstore.cluster.coordination.writing.unprepared import UnpreparedPuts
 from kvstore.cluster.locks.lock_state import LockState, acquired, released
 from kvstore.cluster.membership.epochs import turned_back
 from kvstore.cluster.membership.topology import Move, Phase, Topology
 from kvstore.cluster.moving.register import Cell, TopologyRegister
+from kvstore.cluster.protocol import retries
 from kvstore.cluster.protocol.acceptor import Acceptor, newest
 from kvstore.cluster.protocol.changes import Merge, Put
 from kvstore.cluster.protocol.intents import Attempt, Decision, Lock, Unlock, decision_of
@@ -318,6 +320,7 @@ _AMNESIA = replace(
 # -- transactions ------------------------------------------------------------------------------------------------
 
 _DEALS = replace(coordinators.QUIET, transactors=5, keys=2, duration_s=2.0, think_s=0.1, delay_s=0.003)
+_LOGGED = replace(ROUGH, logged=1.0)
 _RACES = replace(coordinators.QUIET, racers=3, duration_s=2.0, think_s=0.1, delay_s=0.003)
 
 
@@ -681,6 +684,41 @@ FAULTS = (
         "it is applied twice",
         lambda: [patch.object(Transactions, "_register_of", _register_by_chance)],
         replace(_DEALS, repeated=1.0),
+    ),
+    Fault(
+        "request-log-not-read",
+        "an attempt looks for its request id in the key's log",
+        "a retry is applied a second time",
+        lambda: [patch.object(retries, "look_up", lambda *_: retries.Status.NEW)],
+        _LOGGED,
+    ),
+    Fault(
+        "refusal-not-logged",
+        "the refusal of a conditional write is logged",
+        "a write is applied after its client was told that it failed",
+        lambda: [patch.object(retries, "refused", lambda _, base: base)],
+        replace(_LOGGED, deletes=4.0),
+    ),
+    Fault(
+        "request-log-not-inherited",
+        "a record that skipped the prepare inherits the requests of the one that it replaces",
+        "a retry after a weak write is applied a second time",
+        lambda: [patch.object(Acceptor, "inheriting", lambda _, record, earlier: record)],
+        replace(_LOGGED, weak_writes=8.0),
+    ),
+    Fault(
+        "dropped-requests-not-remembered",
+        "a request that may have been dropped from the log has an unknown outcome",
+        "a retry on a busy key is applied a second time",
+        lambda: [patch.object(retries, "ENTRIES_MAX", 2), patch.object(retries, "is_forgotten", lambda *_: False)],
+        _LOGGED,
+    ),
+    Fault(
+        "retry-skips-the-prepare",
+        "only a fresh first attempt at the owner skips the prepare",
+        "a retry is applied a second time",
+        lambda: [patch.object(UnpreparedPuts, "may_skip_prepare", lambda *_: True)],
+        replace(_LOGGED, lost=0.0, tail=0.0),
     ),
     Fault(
         "edit-handed-over-twice",

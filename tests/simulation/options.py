@@ -48,6 +48,8 @@ class Options:
     voters: int = 0
     transactors: int = 0
     """So many more clients use edits and transactions; where there are any, every other holder of locks does."""
+    logged: float = 0.0
+    """Share of the strong single-key writes that have a request id, and are retried and duplicated."""
     racers: int = 0
     """Clients that race weak writes against edits (weak_races.py)."""
     backups: float = 0.0
@@ -146,6 +148,7 @@ class Options:
 def draw(seed: int) -> Options:
     """The options of a seed. A third of all have transactions, in the place of some of their clients."""
     options, random = _of_single_keys(seed), Random(f"transactions of {seed}")
+    options = replace(options, logged=Random(f"request ids of {seed}").choice((0.0, 0.5, 1.0)))
     if seed % 3 != 1:
         return options
     return replace(

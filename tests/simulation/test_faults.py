@@ -36,6 +36,11 @@ QUICK = (
     "late-prepare",
     "commit-after-abort",
     "repetition-not-recognised",
+    "request-log-not-read",
+    "refusal-not-logged",
+    "request-log-not-inherited",
+    "dropped-requests-not-remembered",
+    "retry-skips-the-prepare",
 )
 """Each is caught within a few seeds; by which of them changes with every message that is added to the protocol."""
 

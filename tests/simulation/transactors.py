@@ -48,7 +48,22 @@ class Transactor(Client):
         request = TransactionRequest(edits, needed, timeout_s or options.timeout_s)
         deal = Deal(self.name, edits, self.journal.moment(self.loop.time()))
         self.world.ledger.deals.append(deal)
-        if random.random() >= options.repeated:
+        if (
+            len(edits) == 1
+            and isinstance(edits[0][1].action, Append)
+            and options.logged > 0
+            and random.random() < options.logged
+        ):
+
+            def send(node: ClusterNode, id_: Any) -> Any:
+                return node.transactions.carry_out(
+                    replace(request, edits=[(edits[0][0], replace(edits[0][1], request=id_))])
+                )
+
+            told = [await self.retried(host, send)]
+            if isinstance(told[0], Ended):
+                deal.answered(told[0].answer, self.journal.moment(self.loop.time()))
+        elif random.random() >= options.repeated:
             told = [await self._send(host, request, deal)]
         else:
             request = replace(request, once=Once(self._new_value().encode(), b"same", random.random() < 0.5))

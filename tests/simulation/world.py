@@ -25,6 +25,7 @@ from typing import Any
 from unittest.mock import patch
 
 import structlog
+from msgspec import structs
 
 from kvstore.cluster.membership.fitness import Bar
 from kvstore.cluster.membership.topology import Topology, form
@@ -348,7 +349,7 @@ class World:
             held = {slot: self._held(slot, key) for slot in slots}
             floor = max(self._floor(slot, key) for slot in slots)
             counted = {
-                slot: record
+                slot: structs.replace(record, requests=None)  # Replicas may have inherited different requests.
                 for slot, record in held.items()
                 if not (record is None or (record.value is None and not record.fences and record.origin <= floor))
             }

@@ -33,6 +33,7 @@ from kvstore.storage.engine import (
 from kvstore.storage.fences import digest_of
 from kvstore.storage.keyspace import hash_of
 from kvstore.storage.record import Hint, Record, ReplicaState
+from kvstore.storage.request_log import digest_of_log
 from kvstore.storage.sqlite.rows import shown
 
 _NEVER_HEARD_OF = ReplicaState()
@@ -384,4 +385,13 @@ def _row_of(key: bytes, state: ReplicaState) -> Row:
     if record is None:
         return Row(key, state.promised, NONE, NONE, False, 0)
     is_tombstone, fences = record.value is None, digest_of(record.fences)
-    return Row(key, state.promised, record.ballot, record.origin, is_tombstone, record.expires_at_ms, fences)
+    return Row(
+        key,
+        state.promised,
+        record.ballot,
+        record.origin,
+        is_tombstone,
+        record.expires_at_ms,
+        fences,
+        digest_of_log(record.requests),
+    )

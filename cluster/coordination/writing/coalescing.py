@@ -6,6 +6,8 @@ once: no read could ever come between them. So only the last is proposed. Once i
 each under a version of its own below that of the last; if it is unknown whether it is, so it is of all; if nothing was
 sent, none is.
 
+A run of retry-safe writes is applied one after the other to the same record, whose log then has the result of each.
+
 A run of edits, such as increments, is worked out on the value that is there, and proposed as one compare-and-set.
 
 And a run of writes whose conditions fail is refused at once. What has been chosen, or was found on a majority, was the
@@ -28,10 +30,11 @@ from typing import cast
 from msgspec.structs import replace
 
 from kvstore.cluster.ballot_clock import ballot_below
-from kvstore.cluster.coordination.writing.batch import Batch, Write, tell
-from kvstore.cluster.protocol.changes import Put, is_plain_put
+from kvstore.cluster.coordination.writing.batch import Batch, Write, by_itself, tell
+from kvstore.cluster.protocol import retries
+from kvstore.cluster.protocol.changes import SETTLE, Put, is_plain_put
 from kvstore.cluster.protocol.edits import Edit, only_touch
-from kvstore.cluster.protocol.messages import Outcome
+from kvstore.cluster.protocol.messages import Outcome, Settled
 from kvstore.cluster.protocol.prepared import Prepared
 from kvstore.cluster.requests import Condition, ConditionKind, Conflict, Unknown, Written
 from kvstore.storage.ballot import NONE
@@ -79,7 +82,7 @@ def folded(
     def is_alike(change: object) -> bool:
         return (
             type(change) is Edit
-            and not (change.condition.kind or change.fence)
+            and not (change.condition.kind or change.fence or change.request)
             and not record.is_expired(change.now_ms)
         )
 
@@ -109,7 +112,65 @@ def folded(
                 before = edit.apply(before, version)
 
     deadline_s = min(batch.deadline_s for batch, _ in together)
-    return (Batch(((key, put),), majority, deadline_s, ended, is_folded=True), 0), record, len(edits)
+    return (
+        (Batch(((key, put),), majority, deadline_s, ended, is_folded=True), 0),
+        retries.successor(put, base, record),
+        len(edits),
+    )
+
+
+def logged_run(
+    writes: Sequence[Write],
+    prepared: Prepared,
+    majority: int,
+    now_s: float,
+    may_use_ballot: Callable[[object], bool],
+    again: Callable[[list[Write]], None],
+) -> tuple[Write, Record, int] | None:
+    """Combine the leading retry-safe writes into one proposal. Return its write, its record and their number.
+
+    The base has not expired. Writes whose results are not in the record that is settled in the end go to `again`.
+    """
+
+    def is_alike(change: object) -> bool:
+        return retries.request_of(change) is not None and may_use_ballot(change)
+
+    candidates = list(takewhile(partial(_may_go, writes[0], majority, now_s, is_alike), writes))
+    record, size, count = prepared.base, 0, 0
+    for batch, place in candidates:
+        change = cast("Put | Edit", batch.changes[place][1])
+        assert change.request is not None
+        if size > FOLDED_BYTES_MAX or record.is_expired(change.now_ms):
+            break
+        if retries.look_up(record, change.request) is not retries.Status.NEW:
+            break
+        if (after := change.apply(record, ballot_below(prepared.ballot, len(candidates) - 1 - count))) is None:
+            break
+        record = retries.successor(change, record, after)
+        size, count = size + len(record.value or b""), count + 1
+    if not count:
+        return None
+    together = candidates[:count]
+
+    def ended(outcomes: Sequence[tuple[int, Outcome]]) -> None:
+        ((_, end),), undecided = outcomes, []
+        for write in together:
+            request = retries.request_of(write[0].changes[write[1]][1])
+            outcome = request and type(end) is Settled and retries.logged_outcome(end.record, request, end.replicas)
+            if outcome:
+                tell(write, outcome)
+            else:
+                undecided.append((by_itself(write, partial(_tell_in_doubt, write)), 0))
+        if undecided:
+            again(undecided)
+
+    key = writes[0][0].changes[writes[0][1]][0]
+    batch = Batch(((key, SETTLE),), majority, min(one.deadline_s for one, _ in together), ended, is_folded=True)
+    return (batch, 0), record.under(prepared.ballot, weak=False), count
+
+
+def _tell_in_doubt(write: Write, outcome: Outcome) -> None:
+    tell(write, retries.in_doubt(outcome, write[0].needed))
 
 
 def _tell_each(together: Sequence[Write], outcomes: Sequence[tuple[int, Outcome]]) -> None:
@@ -137,7 +198,7 @@ def take_refused(waiting: deque[Write], count: int, settled: Record | None) -> l
     while waiting and len(refused) < count:
         batch, place = waiting[0]
         change = batch.changes[place][1]
-        if type(change) is not Put or change.apply(settled, ballot) is not None:
+        if type(change) is not Put or change.request is not None or change.apply(settled, ballot) is not None:
             break
         refused.append(waiting.popleft())
     return refused

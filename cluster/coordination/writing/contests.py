@@ -26,6 +26,7 @@ from kvstore.cluster.protocol.changes import Compute, Put
 from kvstore.cluster.protocol.edits import Edit
 from kvstore.cluster.protocol.intents import Lock
 from kvstore.cluster.protocol.messages import Change, Outcome
+from kvstore.cluster.protocol.retries import request_of
 from kvstore.cluster.requests import ConditionKind, Conflict, Overloaded, Written
 from kvstore.storage.ballot import NONE
 
@@ -164,7 +165,8 @@ class Contest(Watched):
 
     def _refusal(self, one: _Waiting) -> Conflict | None:
         """Why he can't write, as far as that is known: the latest that was true while he waited."""
-        if self._seen is None or one.came > self._seen[0]:
+        # Only its own proposal shows whether an earlier attempt of a retry-safe write was applied.
+        if self._seen is None or one.came > self._seen[0] or request_of(one.put) is not None:
             return one.refusal
         latest = self._seen[1]
         return None if latest.version == one.put.condition.version and latest is not one.refusal else latest
@@ -181,11 +183,12 @@ class Contest(Watched):
             return
         self._proposed = 0
         if is_beaten(outcome):
-            self._seen = proposed, outcome
+            if request_of(one.put) is None:  # The outcome of a retry can be an old one.
+                self._seen = proposed, outcome
             heappush(self._line, one._replace(refusal=outcome))
             self._go_on()
             return
-        if type(outcome) is Written:
+        if type(outcome) is Written and request_of(one.put) is None:
             is_there = cast(Put, one.put).value is not None
             self._seen = proposed, Conflict(outcome.version if is_there else None, outcome.acks, outcome.replicas)
         self._go_on()

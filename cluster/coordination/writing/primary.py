@@ -28,15 +28,17 @@ import structlog
 
 from kvstore.cluster.coordination.drive import Context, Drive
 from kvstore.cluster.coordination.writing.batch import Batch, Write, tell
-from kvstore.cluster.coordination.writing.coalescing import ROOM, coalesced, folded, take_refused
+from kvstore.cluster.coordination.writing.coalescing import ROOM, coalesced, folded, logged_run, take_refused
 from kvstore.cluster.coordination.writing.company import Company
 from kvstore.cluster.coordination.writing.contests import Contests, contestant_in
 from kvstore.cluster.coordination.writing.key_queue import KeyQueue
 from kvstore.cluster.coordination.writing.lines import Lines
 from kvstore.cluster.coordination.writing.rounds import Round, Turn, messages_of, votes_of
+from kvstore.cluster.coordination.writing.unprepared import UnpreparedPuts
 from kvstore.cluster.membership.topology import Topology
-from kvstore.cluster.protocol.changes import Compute, Computed, Merge, Put, Settle, is_plain_put
-from kvstore.cluster.protocol.edits import Edit
+from kvstore.cluster.protocol import retries
+from kvstore.cluster.protocol.changes import Compute, Computed, Merge, Put, Settle, is_plain_put, is_unconditional_put
+from kvstore.cluster.protocol.edits import Edit, Edited
 from kvstore.cluster.protocol.intents import Lock, Unlock, keeps_others_waiting
 from kvstore.cluster.protocol.messages import Accept, AcceptMany, Change, Outcome, Prepare, PrepareMany, Settled
 from kvstore.cluster.protocol.prepared import Prepared, PreparedBallots
@@ -51,10 +53,11 @@ from kvstore.cluster.protocol.proposer import (
 from kvstore.cluster.protocol.spread import Spread
 from kvstore.cluster.requests import Conflict, Overloaded, Unavailable, Unknown, Written
 from kvstore.cluster.tasks import safely
-from kvstore.storage.ballot import NONE
+from kvstore.storage.ballot import NONE, unix_ms_of
 from kvstore.storage.keyspace import partition_of
 from kvstore.storage.record import Record, is_intent
 
+FROM_THE_FUTURE = "the time in its idempotency key is ahead of this node's clock"
 PREPARES_MAX = 512
 """Keys of one prepare round: each is loaded from disk if need be before the reply to all of them."""
 log = structlog.get_logger()
@@ -71,7 +74,11 @@ class Primary:
         company: Company,
         *,
         clock_offset_max_s: float,
+        unprepared: UnpreparedPuts,
+        floor_of: Callable[[bytes], int],
     ) -> None:
+        """floor_of(key) returns the ballot up to which tombstones of the key's partition may have been purged."""
+        self._topology, self.unprepared, self._floor_of = topology, unprepared, floor_of
         self.context, self.prepared, self.company = context, prepared, company
         self._clock_offset_max_ms = int(clock_offset_max_s * 1000)
         self._now_s = context.clock.monotonic_s
@@ -92,6 +99,8 @@ class Primary:
         Each has its outcome exactly once, by the deadline. is_called: it is this one's turn among those that compare
         and set the key; see contests.py.
         """
+        if not is_called and len(places) == 1 and not self._admit((batch, places[0])):
+            return
         if len(places) == 1 and not is_called and (change := contestant_in(batch.changes[places[0]][1])) is not None:
             self._contests.begin((batch, places[0]), change)
             return
@@ -103,6 +112,30 @@ class Primary:
             else:
                 queues[key] = None
                 self._turn.add((batch, place))
+
+    def _admit(self, write: Write) -> bool:
+        """Register the attempt of a retry-safe write, which always comes alone. Return False if it was refused."""
+        key, change = write[0].changes[write[1]]
+        request = retries.request_of(change)
+        if request is None or self.unprepared.admit(key, change, request, self._topology()):
+            return True
+        tell(write, Unavailable(write[0].needed, 0, (), FROM_THE_FUTURE))
+        return False
+
+    def _may_use(self, key: bytes, ballot: int, topology: Topology, change: object) -> bool:
+        """Return True if the change may be proposed under this ballot without a full Paxos run."""
+        if (request := retries.request_of(change)) is None:
+            return True
+        is_above_floor = request.created_ms > unix_ms_of(self._floor_of(key))
+        return is_above_floor and ballot > self.unprepared.lower_bound(key, change, topology)
+
+    def _may_skip_prepare(self, key: bytes, change: object, ballot: int, topology: Topology) -> bool:
+        if not (is_unconditional_put(change) and self._is_alone(key, topology)):
+            return False
+        if (request := retries.request_of(change)) is None:
+            return True
+        is_owner = self._may_use(key, NONE + 1, topology, change)
+        return is_owner and self.unprepared.may_skip_prepare(request, ballot, self.prepared.own_state(key))
 
     def _wait(self, key: bytes, write: Write) -> None:
         queue = self.queues[key]
@@ -158,22 +191,23 @@ class Primary:
                 self.end(write, Unavailable(batch.needed, there, topology.names(alive)))
                 continue
             prepared, queue = self.prepared.take(key, expired_up_to), self.queues[key]
-            going, accept = write, None
+            going, accept, ballot = write, None, next(next_ballots)
+            if prepared is not None and not self._may_use(key, prepared.ballot, topology, change):
+                prepared = None
             if prepared is not None and queue is not None and queue.waiting:
                 going, accept = self._accept_with_others(write, prepared, queue, topology)
             elif prepared is not None:
-                accept = self._accept(key, change, prepared, next(next_ballots))
+                accept = self._accept(key, change, prepared, ballot)
             if queue is not None:
                 queue.behind = len(queue.waiting)
             if accept is not None:
                 accepts.append(accept)
                 accepted.append(going)
-            elif is_plain_put(change) and self._is_alone(key, topology):
-                ballot = next(next_ballots)
+            elif self._may_skip_prepare(key, change, ballot, topology):
                 first_accepts.append(accept_after_promises(key, cast(Put, change), ballot, self.context.ballots.tick()))
                 first_accepted.append(write)
             elif is_plain_put(change):
-                prepares.append(Prepare(key, next(next_ballots)))
+                prepares.append(Prepare(key, ballot))
                 prepared_for.append(write)
             else:
                 safely(self.converse, write, topology)
@@ -215,9 +249,16 @@ class Primary:
         """The same at a key where others wait: those that can go along do."""
         next_ballot = self.context.ballots.tick(room=ROOM)
         key, change = write[0].changes[write[1]]
-        if type(change) is Edit and not prepared.base.is_expired(self.context.ballots.now_ms()):
+        is_logged = retries.request_of(change) is not None
+        if (is_logged or type(change) is Edit) and not prepared.base.is_expired(self.context.ballots.now_ms()):
             some = [write, *islice(queue.waiting, ROOM if prepared.ballot == queue.roomy else 0)]
-            if fold := folded(some, prepared, topology.majority, self._now_s(), partial(self._put_first, key)):
+            now_s, again = self._now_s(), partial(self._put_first, key)
+            if is_logged:
+                may_use_ballot = partial(self._may_use, key, prepared.ballot, topology)
+                fold = logged_run(some, prepared, topology.majority, now_s, may_use_ballot, again)
+            else:
+                fold = folded(some, prepared, topology.majority, now_s, again)
+            if fold:
                 write, record, count = fold
                 for _ in range(count - 1):
                     queue.waiting.popleft()
@@ -256,6 +297,8 @@ class Primary:
             now_ms=self.context.ballots.now_ms,
             clock_offset_max_ms=self._clock_offset_max_ms,
             votes=topology.votes_of(key),
+            above=self.unprepared.lower_bound(key, change, topology),
+            floor=partial(self._floor_of, key),
         )
         steps = proposer.run() if begun is None else proposer.carry_on(begun)
         decided, undecided = partial(self.decided, write, topology), partial(self._undecided, write, proposer)
@@ -268,25 +311,28 @@ class Primary:
         key, change = batch.changes[place]
         names = topology.names(end.slots)
         if isinstance(end, Uncertain):
-            self.end(write, Unknown(batch.needed, len(names), names, end.origin))
+            self.end(write, Unknown(batch.needed, len(names), names, end.origin or None))
             return
         self._refuse_behind(key, end.record, names)
         self.lines.settled(key, change, end.record, is_new=isinstance(end, Chosen))
-        if isinstance(end, Refuted) and not batch.is_folded and self._stands_in_line(write):
+        request = retries.request_of(change)
+        logged = request and retries.logged_outcome(end.record, request, names)
+        if isinstance(end, Refuted) and not logged and not batch.is_folded and self._stands_in_line(write):
             return
         # A refusal waits for no more replicas than it takes; what a reader's fence marked is no refusal.
         is_done = isinstance(end, Chosen) or (isinstance(change, Settle) and change.is_remembered(end.record))
+        is_done = is_done or isinstance(logged, Written | Edited)
         is_short = topology.votes_of(key)(end.slots) < batch.needed
         if is_short and end.record is not None and (is_done or isinstance(change, Unlock)):
             self.release(key)
             self._spread(write, topology, end.record, end)
         else:
-            self.end(write, _outcome_of(change, end, names))
+            self.end(write, logged or _outcome_of(change, end, names))
 
     def _undecided(self, write: Write, proposer: Proposer) -> None:
         """The deadline came first."""
         needed = write[0].needed
-        if proposer.sent is None:
+        if proposer.sent is None and not proposer.may_be_applied:
             self.end(write, Unavailable(needed, proposer.promised, ()))
         else:
             self.end(write, Unknown(needed, proposer.accepted, (), proposer.sent))
@@ -315,7 +361,8 @@ class Primary:
         spread = Spread(key, record, needed=batch.needed, majority=topology.majority, votes=topology.votes_of(key))
 
         def reached(slots: tuple[int, ...]) -> None:
-            tell(write, _outcome_of(change, end, topology.names(slots)))
+            request, names = retries.request_of(change), topology.names(slots)
+            tell(write, (request and retries.logged_outcome(record, request, names)) or _outcome_of(change, end, names))
 
         def fell_short() -> None:
             names = topology.names(spread.slots)

@@ -39,6 +39,7 @@ ROUND_BYTES_MAX = 1024 * 1024
 """
 ACCEPT_OVERHEAD_BYTES = 100
 FENCE_OVERHEAD_BYTES = 12
+REQUEST_BYTES = 64
 
 
 class Turn:
@@ -245,4 +246,6 @@ def size_of(accept: Accept) -> int:
     size = ACCEPT_OVERHEAD_BYTES + len(accept.key) + len(record.value or b"") + len(record.content_type)
     if record.fences is not None:
         size += sum(FENCE_OVERHEAD_BYTES + len(lock) for lock in record.fences)
+    if record.requests is not None:
+        size += REQUEST_BYTES * len(record.requests.entries)
     return size

@@ -26,6 +26,7 @@ class Copy(NamedTuple):
     ballot: int
     fences: int = 0
     """What stands for them; see Row."""
+    requests: int = 0
 
 
 _ABSENT = Copy(NONE)
@@ -72,7 +73,7 @@ def compare(witnesses: Sequence[Mapping[bytes, Copy]], own: Mapping[bytes, Copy]
 def copies_of(rows: Sequence[Row], end: Place | None) -> dict[bytes, Copy]:
     """What the rows with a record say, by key, up to that place."""
     return {
-        row.key: Copy(row.ballot, row.fences)
+        row.key: Copy(row.ballot, row.fences, row.requests)
         for row in rows
         if row.ballot != NONE and (end is None or place_of(row) <= end)
     }

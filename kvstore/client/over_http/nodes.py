@@ -38,9 +38,11 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 from urllib.parse import quote, urlencode
 
+from kvstore import request_ids
 from kvstore.client.credentials import NOBODY, Credentials
 from kvstore.client.over_http.answers import error_of_fields, fields_of, read
 from kvstore.client.over_http.connections import READS, Connections, NodeAnswer
+from kvstore.client.over_http.request_ids import Issued, RequestIds
 from kvstore.client.over_http.signs_of_life import QUIET_S, SignsOfLife
 from kvstore.client.store import TIMEOUT_S
 from kvstore.durations import duration_text
@@ -132,6 +134,8 @@ class Request:
     idempotency_key: str | None = None
     is_key_optional: bool = False
     """The key is random, and nobody asked for it."""
+    may_have_id: bool = False
+    """Whether a request id may replace the optional key. That makes the write cheaper: see request_ids.py."""
     give_back: Callable[[str, float], Awaitable[bool]] | None = None
     """Releases the lock token of a try whose response was lost, within the given seconds. Returns whether it did."""
     lock_tokens: dict[str, NodeAnswer | None] | None = None
@@ -193,6 +197,7 @@ class Nodes:
         """
         self._connections.open()
         self.life = SignsOfLife(self._why_silent)
+        self.ids = RequestIds()
         self._router = None
         if self._routing:
             from kvstore.routing.table import Router  # noqa: PLC0415
@@ -289,7 +294,10 @@ class Nodes:
         It is shown no token: over a wrong one it would take its time.
         """
         try:
-            self._note_stopping(await self._connections.ask(endpoint, "GET", LIVE, timeout_s, with_token=False))
+            sent_s = asyncio.get_running_loop().time()
+            answer = await self._connections.ask(endpoint, "GET", LIVE, timeout_s, with_token=False)
+            self.ids.note_time(endpoint, answer.headers, asyncio.get_running_loop().time() - sent_s)
+            self._note_stopping(answer)
         except ReadFailed as error:
             return str(error) if isinstance(error, ReadTimedOut) else None
         except NoNodeReachable as error:  # one with no room for more hangs up; a wrong address is told by the request
@@ -325,9 +333,22 @@ class _Tries:
         self._who = connections.credentials.headers() if self._key else {}
         """Keys are each token's own: with one that was renewed meanwhile the write would be applied again."""
         self._route = nodes.route_of(request)
+        self._may_have_id = request.may_have_id and request.is_key_optional
+        self._id: Issued | None = None
 
     async def run(self) -> NodeAnswer:
-        """Tries until there is an answer for good, or no time is left."""
+        """Try until there is a final response, or no time is left."""
+        is_known = True
+        try:
+            return await self._run()
+        except OutcomeUnknown:
+            is_known = False
+            raise
+        finally:
+            if self._id is not None:
+                self._nodes.ids.finish(self._id, is_known=is_known)
+
+    async def _run(self) -> NodeAnswer:
         request = self._request
         while True:
             now_s = self._now_s()
@@ -410,7 +431,7 @@ class _Tries:
                 idempotency_key=self._key,
             ) from closed
         if self._key and request.is_key_optional and not self._was_lost and refuses_key(error):
-            self._nodes.plain_until_s[kind] = self._now_s() + PLAIN_S
+            self._fall_back(self._key, kind)
             return None
         waited_s = self._now_s() - began_s
         if token:
@@ -422,6 +443,13 @@ class _Tries:
         if give_back and token and await give_back(token, min(GIVE_BACK_S, self._patience_s() / 2)):
             tokens.pop(token, None)
         return None
+
+    def _fall_back(self, refused_key: str, kind: tuple[object, ...]) -> None:
+        """Go from a request id to a random key, and from a random key to none."""
+        if refused_key.startswith(request_ids.PREFIX):
+            self._may_have_id = False
+        else:
+            self._nodes.plain_until_s[kind] = self._now_s() + PLAIN_S
 
     def _note_failed_acquire(self, token: str, error: KvstoreError, waited_s: float) -> None:
         """Forget a token that was certainly not granted, and notice a node that died while it held the request."""
@@ -461,8 +489,11 @@ class _Tries:
         if left_s <= 0:
             raise NoNodeReachable("no time was left to ask it")
         query, headers = dict(request.query), request.headers
+        if self._key and self._may_have_id and not self._was_lost:
+            self._id = self._id or self._nodes.ids.issue(endpoint)
+            self._key = self._key if self._id is None else self._id.key
         if self._key:
-            query["idempotency"] = "auto" if self._key.startswith(RANDOM_KEY) else "required"
+            query["idempotency"] = _kind_of_key(self._key)
             headers = {**headers, "Idempotency-Key": self._key}
             headers |= self._who if self._connections.takes_token(endpoint) else {}
         if token and request.lock_tokens is not None:
@@ -479,7 +510,10 @@ class _Tries:
         target = f"{request.path}?{urlencode(query, quote_via=quote)}" if query else request.path
         wait_left_s = max(left_s - self._timeout_s, min(request.wait_s, 0.0))
         body = request.body if isinstance(request.body, bytes) else request.body(wait_left_s)
-        return await self._connections.ask(endpoint, request.method, target, left_s, headers=headers, body=body)
+        sent_s = self._now_s()
+        answer = await self._connections.ask(endpoint, request.method, target, left_s, headers=headers, body=body)
+        self._nodes.ids.note_time(endpoint, answer.headers, self._now_s() - sent_s)
+        return answer
 
     def _judge(self, endpoint: str, error: KvstoreError, is_replay: bool) -> None:
         """Notes when that node may be asked again. is_replay: all will say the same. Raises what ends the request."""
@@ -560,6 +594,13 @@ class _Tries:
 
     def _tried(self) -> str:
         return "; ".join(f"{endpoint}: {why}" for endpoint, why in self._unanswered.items())
+
+
+def _kind_of_key(key: str) -> str:
+    """Return the `idempotency` parameter for this key."""
+    if key.startswith(request_ids.PREFIX):
+        return request_ids.LOGGED
+    return "auto" if key.startswith(RANDOM_KEY) else "required"
 
 
 def refuses_key(error: KvstoreError) -> bool:

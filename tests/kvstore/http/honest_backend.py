@@ -260,6 +260,12 @@ class ThreeNodes:
     topology = Topology("c0ffee", 4, tuple(Member(f"n{slot + 1}", slot, "", 0) for slot in range(3)), 3, 64)
     convergence: Mapping[str, object] = {"hints": 7, "hints_sole": 1, "purge_held_back_by": ["n3 is away"]}
 
+    def supports_request_ids(self) -> bool:
+        return False
+
+    def request_time_ms(self) -> int | None:
+        return None
+
     def __init__(self) -> None:
         self.reasons: list[str] = []
         self.members = [

@@ -6,8 +6,12 @@ import sqlite3
 from contextlib import closing
 from pathlib import Path
 
+from msgspec import msgpack
+
+from kvstore.cluster.protocol.changes import Put
 from kvstore.storage.engine import Batch, Damaged
 from kvstore.storage.record import Lineage, Record, ReplicaState
+from kvstore.storage.request_log import LoggedRequest, RequestId, RequestLog
 from kvstore.storage.sqlite.engine import SqliteEngine
 from kvstore.storage.sqlite.folder import DATABASE_NAME
 
@@ -44,3 +48,12 @@ async def test_the_column_is_ignored_after_an_older_release_has_replaced_the_rec
 async def test_a_flipped_bit_in_the_column_is_reported_as_damage(tmp_path: Path) -> None:
     flipped = PINNED[:3] + bytes([PINNED[3] ^ 1]) + PINNED[4:]
     assert isinstance(await load_with_column(tmp_path, PLAIN, flipped), Damaged)
+
+
+async def test_a_pinned_request_log_and_request_id_are_read_as_they_were_written(tmp_path: Path) -> None:
+    request = RequestId(client=1, number=2, created_ms=3, finished_below=2, checksum=4)
+    log = RequestLog((LoggedRequest(request, result=8),), forgotten_ms=1, is_partial=True)
+    state = await load_with_column(tmp_path, PLAIN, bytes.fromhex("9309c09391929501020302040801c347499a2b"))
+    assert state == ReplicaState(9, Record(9, 8, False, b"value", requests=log))
+    sent = bytes.fromhex("9a01c40176a1749200000000c000c2950102030204")
+    assert msgpack.decode(sent, type=Put) == Put(b"v", "t", request=request)

@@ -1,0 +1,78 @@
+"""Decides when a retry-safe put may skip the prepare, although it then cannot read the key's request log.
+
+Such a put must never be ordered after another attempt of the same request. Three rules ensure that:
+
+1. Only the key's owner skips the prepare. The owner is the first node of the replica set, while no members change.
+2. The owner does so only the first time that it sees an id, and under a ballot at most FRESH_MS after the id's time.
+3. Every other node proposes the put under a ballot above that bound, so replicas prefer its record to the owner's.
+
+A node that has just started, or has just become the owner, follows rule 3 for the ids that were made before then.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+
+from kvstore.cluster.ballot_clock import BallotClock
+from kvstore.cluster.membership.topology import Topology
+from kvstore.cluster.protocol.changes import Put, is_unconditional_put
+from kvstore.cluster.protocol.retries import UNPREPARED_KEPT_MS
+from kvstore.storage.ballot import NONE, ballot_of, unix_ms_of
+from kvstore.storage.record import ReplicaState
+from kvstore.storage.request_log import RequestId
+
+FRESH_MS = 250
+"""A request that takes longer to reach the owner pays for a prepare. Other nodes move their ballots ahead by twice
+this, so that the ballot which they prepare with one write is still high enough for the next."""
+
+
+class UnpreparedPuts:
+    """The state of these rules at one node."""
+
+    def __init__(self, ballots: BallotClock, own_slot: int, clock_offset_max_s: float) -> None:
+        self._ballots, self._own_slot = ballots, own_slot
+        self._skew_ms = int(2 * clock_offset_max_s * 1000)
+        self._owner_since_ms = ballots.latest_ms()
+        self._attempts: dict[RequestId, int] = {}
+        """How often each recent put has arrived here."""
+        self._arrivals: deque[RequestId] = deque()
+
+    def topology_changed(self) -> None:
+        """Stop trusting ids that another owner may have seen, whichever clock they were made by."""
+        self._owner_since_ms = max(self._owner_since_ms, self._ballots.latest_ms() + self._skew_ms)
+
+    def admit(self, key: bytes, change: object, request: RequestId, topology: Topology) -> bool:
+        """Note an attempt, and move the ballot clock past it. Return False if its time is too far in the future."""
+        ballots = self._ballots
+        if request.created_ms > ballots.now_ms() + self._skew_ms + FRESH_MS:
+            return False
+        lead_ms = 2 * FRESH_MS if self.lower_bound(key, change, topology) else 0
+        ballots.absorb(ballot_of(request.created_ms + lead_ms, 0, 1))
+        if is_unconditional_put(change):
+            stale_ms = unix_ms_of(ballots.highest) - FRESH_MS
+            while self._arrivals and self._arrivals[0].created_ms < stale_ms:
+                del self._attempts[self._arrivals.popleft()]
+            if request not in self._attempts:
+                self._arrivals.append(request)
+            self._attempts[request] = self._attempts.get(request, 0) + 1
+        return True
+
+    def lower_bound(self, key: bytes, change: object, topology: Topology) -> int:
+        """Return the ballot that a proposal of this change must exceed (rule 3), or NONE."""
+        if type(change) is not Put or change.request is None or not is_unconditional_put(change):
+            return NONE
+        is_owner = topology.move is None and topology.replicas_of(key)[0] == self._own_slot
+        if is_owner and change.request.created_ms > self._owner_since_ms:
+            return NONE
+        return ballot_of(change.request.created_ms + FRESH_MS + 1, 0, 1)
+
+    def may_skip_prepare(self, request: RequestId, ballot: int, own: ReplicaState | None) -> bool:
+        """Apply rule 2 at the owner. `own` is what this node's replica has of the key in memory."""
+        log = own.record.requests if own is not None and own.record is not None else None
+        if log is not None and log.entries and log.entries[-1].id.created_ms > request.created_ms - UNPREPARED_KEPT_MS:
+            return False  # It would be safe, but the recent requests would lose their results.
+        return self.is_first_attempt(request) and unix_ms_of(ballot) <= request.created_ms + FRESH_MS
+
+    def is_first_attempt(self, request: RequestId) -> bool:
+        """Return True if no other attempt of the request has arrived here."""
+        return self._attempts.get(request) == 1

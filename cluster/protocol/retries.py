@@ -1,0 +1,136 @@
+"""Retry-safe writes in one round: a write and its result are committed in the same record. This module does no I/O.
+
+The idea is that of RIFL (Lee et al., "Implementing Linearizability at Large Scale and Low Latency", 2015). Every
+attempt of a write carries the same RequestId, and all attempts follow the same rule, so a proxy may repeat one too:
+
+    the key's log has the id and a result      return that result
+    the log may have lost the id               report an unknown outcome, and change nothing
+    otherwise                                  apply the write, and add its id and result to the log
+
+A refusal is logged like a success, because a delayed attempt could otherwise be applied after the client was told that
+the write failed. A put that skips the prepare cannot read the log; coordination/writing/unprepared.py makes that safe.
+"""
+
+from __future__ import annotations
+
+from enum import Enum
+
+from msgspec import msgpack
+from msgspec.structs import replace
+
+from kvstore.cluster.protocol.changes import Put
+from kvstore.cluster.protocol.edits import Edit, Edited, Unsuitable
+from kvstore.cluster.requests import ConditionKind, Conflict, Unknown, Written
+from kvstore.storage.ballot import NONE, unix_ms_of
+from kvstore.storage.record import Record
+from kvstore.storage.request_log import LoggedRequest, RequestId, RequestLog
+
+KEPT_MS = 600_000
+"""How long an entry stays in a short log."""
+LONG_LOG, LONG_LOG_KEPT_MS = 16, 20_000
+"""A longer log travels with every write of a busy key, so it keeps entries only for as long as a failover can take."""
+ENTRIES_MAX = 2_048
+"""Twice the number of writes that can wait at one key."""
+UNPREPARED_KEPT_MS = 60_000
+"""A put that skips the prepare gives up the entries that are older than this, so that replicas need not merge them."""
+
+Result = Written | Edited | Conflict | Unsuitable
+_encode = msgpack.Encoder().encode
+_decode = msgpack.Decoder(Edited | Conflict | Unsuitable).decode
+
+
+class Status(Enum):
+    """What a log says about a request for which it has no result."""
+
+    NEW = "new"
+    UNKNOWN = "unknown"
+
+
+def request_of(change: object) -> RequestId | None:
+    """Return the id of a retry-safe write, and None for any other change."""
+    return change.request if type(change) is Put or type(change) is Edit else None
+
+
+def look_up(base: Record | None, request: RequestId, floor: int = NONE) -> int | bytes | Status:
+    """Return the logged result of the request, or its status. Tombstones up to `floor` may be gone with their logs."""
+    status = Status.UNKNOWN if floor and request.created_ms <= unix_ms_of(floor) else Status.NEW
+    if base is None or (log := base.requests) is None:
+        return status
+    for entry in log.entries:
+        logged = entry.id
+        if logged.client == request.client:
+            if logged.number == request.number:
+                return entry.result if entry.result is not None and logged == request else Status.UNKNOWN
+            if logged.finished_below > request.number:
+                status = Status.UNKNOWN
+    return Status.UNKNOWN if is_forgotten(log, request) else status
+
+
+def is_forgotten(log: RequestLog, request: RequestId) -> bool:
+    """Return True if the request is so old that the log may have dropped it."""
+    return request.created_ms <= log.forgotten_ms
+
+
+def logged_outcome(record: Record | None, request: RequestId, replicas: tuple[str, ...]) -> Result | None:
+    """Return the request's outcome from a record that these replicas have settled; None if it has no result."""
+    result = look_up(record, request)
+    if isinstance(result, Status):
+        return None
+    if isinstance(result, int):
+        return Written(result, len(replicas), replicas)
+    outcome: Edited | Conflict | Unsuitable = _decode(result)
+    if isinstance(outcome, Conflict):
+        return replace(outcome, acks=len(replicas), replicas=replicas)
+    return replace(outcome, replicas=replicas)
+
+
+def successor(change: object, base: Record | None, record: Record) -> Record:
+    """Return `record`, which the change made of `base`, with the log of `base` and the change's own entry."""
+    log = base.requests if base is not None else None
+    if type(change) is Put and change.request is not None:
+        log = _appended(log, change.request, record.origin)
+    elif type(change) is Edit and change.request is not None:
+        log = _appended(log, change.request, _encode(change.outcome(base, record.origin, ())))
+    elif log is not None:
+        log = _pruned(list(log.entries), log.forgotten_ms, unix_ms_of(record.ballot) - KEPT_MS)
+    return record if log is record.requests else replace(record, requests=log)
+
+
+def refused(change: Put | Edit, base: Record) -> Record:
+    """Return `base` with the refusal of the change in its log; `base` itself if the change can never apply again."""
+    assert change.request is not None
+    if change.condition.kind == ConditionKind.IF_VERSION and base.origin > change.condition.version:
+        return base  # Versions only grow.
+    refusal = change.conflict(base, ()) if isinstance(change, Put) else change.outcome(base, NONE, ())
+    return replace(base, requests=_appended(base.requests, change.request, _encode(refusal)))
+
+
+def unprepared(request: RequestId, record: Record) -> Record:
+    """Return the record of a put that skips the prepare, with a partial log that has only this put."""
+    entries = (LoggedRequest(request, record.origin),)
+    return replace(record, requests=RequestLog(entries, request.created_ms - UNPREPARED_KEPT_MS, is_partial=True))
+
+
+def in_doubt(outcome: object, needed: int) -> object:
+    """Return the outcome of a second attempt, which proves nothing about the first unless it is a result."""
+    return outcome if isinstance(outcome, Result | Unknown) else Unknown(needed, 0, (), None)
+
+
+def _appended(log: RequestLog | None, request: RequestId, result: int | bytes) -> RequestLog:
+    new = LoggedRequest(request, result)
+    if log is None:
+        return RequestLog((new,))
+    client, finished_below = request.client, request.finished_below
+    entries = [entry for entry in log.entries if entry.id.number >= finished_below or entry.id.client != client]
+    entries.append(new)
+    kept_ms = LONG_LOG_KEPT_MS if len(entries) > LONG_LOG else KEPT_MS
+    return _pruned(entries, log.forgotten_ms, request.created_ms - kept_ms)
+
+
+def _pruned(entries: list[LoggedRequest], forgotten_ms: int, until_ms: int) -> RequestLog:
+    """Return a complete log without the leading entries that are too many, or were created up to `until_ms`."""
+    first = 0
+    while first < len(entries) and (len(entries) - first > ENTRIES_MAX or entries[first].id.created_ms <= until_ms):
+        forgotten_ms = max(forgotten_ms, entries[first].id.created_ms)
+        first += 1
+    return RequestLog(tuple(entries[first:]), forgotten_ms)

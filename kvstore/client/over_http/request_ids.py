@@ -1,0 +1,85 @@
+"""Makes the ids with which a write of one key is safe to retry, at no extra cost for its first attempt."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from kvstore import request_ids
+from kvstore.cluster.clock import SystemClock
+
+SAMPLE_S_MAX = 1.0
+"""The time in a slower response is too inexact to use."""
+VALID_S = 3_600.0
+"""How long the client's own clock is trusted to keep pace with a node's."""
+STEP_MS_MAX = 1_000
+
+
+class _Reading(NamedTuple):
+    """A node's clock, and both clocks of this machine at that moment."""
+
+    node_ms: int
+    wall_ms: int
+    monotonic_s: float
+
+
+class Series:
+    """The writes under one random client id."""
+
+    def __init__(self) -> None:
+        self.client = secrets.randbits(60)
+        self.next_number = self.created_ms = 0
+        self.unfinished: dict[int, None] = {}
+        """The numbers of the writes that may still be retried, in ascending order."""
+
+
+class Issued(NamedTuple):
+    """An id that was handed out."""
+
+    key: str
+    series: Series
+    number: int
+
+
+class RequestIds:
+    """The ids of one client in one process."""
+
+    def __init__(self) -> None:
+        self._clock = SystemClock()
+        self._readings: dict[str, _Reading] = {}
+        self._series = Series()
+
+    def note_time(self, endpoint: str, headers: Mapping[str, str], took_s: float) -> None:
+        """Remember the node's clock from a response. Ids carry the cluster's time, so the client's may be wrong."""
+        text = headers.get(request_ids.CLUSTER_TIME, "")
+        if not (len(text) == 13 and text.isascii() and text.isdigit()):
+            self._readings.pop(endpoint, None)
+        elif took_s <= SAMPLE_S_MAX:
+            self._readings[endpoint] = _Reading(int(text), self._clock.wall_ms(), self._clock.monotonic_s())
+
+    def issue(self, endpoint: str) -> Issued | None:
+        """Return a new id, or None if that node has not yet shown its clock and its support for ids."""
+        if (reading := self._readings.get(endpoint)) is None:
+            return None
+        passed_s = self._clock.monotonic_s() - reading.monotonic_s
+        has_slept = abs(self._clock.wall_ms() - reading.wall_ms - passed_s * 1000) > STEP_MS_MAX
+        if passed_s > VALID_S or has_slept:
+            return None
+        now_ms = reading.node_ms + int(passed_s * 1000)
+        if now_ms < self._series.created_ms - STEP_MS_MAX:  # Times never decrease within a series.
+            self._series = Series()
+        series = self._series
+        number = series.next_number
+        series.next_number += 1
+        series.created_ms = max(series.created_ms, now_ms)
+        series.unfinished[number] = None
+        key = request_ids.text_of(series.client, number, series.created_ms, next(iter(series.unfinished)))
+        return Issued(key, series, number)
+
+    def finish(self, issued: Issued, *, is_known: bool) -> None:
+        """End a write. If its outcome is unknown, its series ends too, so that nodes keep its result for a retry."""
+        if is_known:
+            del issued.series.unfinished[issued.number]
+        elif issued.series is self._series:
+            self._series = Series()

@@ -1,0 +1,31 @@
+"""The text form of a request id, which clients send as an Idempotency-Key (cluster/protocol/retries.py)."""
+
+from __future__ import annotations
+
+import re
+
+from kvstore.paths import RANDOM_KEY
+from kvstore.storage.ballot import EPOCH_MS
+from kvstore.storage.request_log import RequestId
+
+PREFIX = f"{RANDOM_KEY}id-"
+LOGGED = "logged"
+"""The value of the `idempotency` parameter for such a key. Older nodes refuse it instead of treating the key as new."""
+CLUSTER_TIME = "KV-Time"
+"""The response header with the node's clock in Unix milliseconds. It is sent once all members support request ids."""
+_FIELDS = re.compile(re.escape(PREFIX) + "-".join(["([0-9a-f]{1,15})"] * 4))
+_CREATED_MS = range(EPOCH_MS + 1, EPOCH_MS + (1 << 40))
+
+
+def text_of(client: int, number: int, created_ms: int, finished_below: int) -> str:
+    """Return the idempotency key for these fields of a RequestId."""
+    return f"{PREFIX}{client:x}-{number:x}-{created_ms:x}-{finished_below:x}"
+
+
+def parse(text: str, checksum: int) -> RequestId | None:
+    """Return the id that an idempotency key stands for, or None if it is an ordinary key."""
+    if (fields := _FIELDS.fullmatch(text)) is None:
+        return None
+    client, number, created_ms, finished_below = (int(field, 16) for field in fields.groups())
+    is_valid = created_ms in _CREATED_MS and finished_below <= number
+    return RequestId(client, number, created_ms, finished_below, checksum) if is_valid else None
