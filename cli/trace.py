@@ -5,11 +5,11 @@ from __future__ import annotations
 import shutil
 import sys
 from collections.abc import Iterator
-from dataclasses import replace
 from http import HTTPStatus
 
 import click
 import msgspec
+from msgspec.structs import replace
 
 from kvstore.cli.choices import Choices
 from kvstore.cli.data.asking import terms_of

@@ -20,6 +20,7 @@ SNAPSHOTS, RESTORE = "/v1/snapshots", "/v1/restore"
 ACCEPT_PARTIAL = f"{RESTORE}/accept-partial"
 LIVE = "/livez"
 EVENT_STREAM = "text/event-stream"
+CALLS = "/v1/calls"
 RANDOM_KEY = "kv-auto-"
 """What an idempotency key begins with that a client library has drawn. A node remembers such a key beside what it
 writes, and others apart: so it has to know one again when a caller repeats the request with it."""

@@ -236,14 +236,21 @@ class Dispatcher:
             return
         self._begin(Visit(self, head, head.parsed, client, on_answer), body)
 
+    def begin_call(self, head: StraightHead, body: bytes, client: Client, on_answer: Callable[[Answer], None]) -> None:
+        """Answer one call of a shared request (calls.py). Its response is always an ordinary Answer."""
+        self._begin(Visit(self, head, head.parsed, client, on_answer), body)
+
     def _begin(self, visit: Visit, body: bytes, reading: asyncio.Future[bool] | None = None) -> None:
         if reading is not None:
             visit.has_read_tokens = reading.result()
         try:
             route = self.enter(visit, visit.head)
-            assert route.begin is not None  # of what the lane takes, all have it
             visit.begin()
-            route.begin(visit, body)
+            if route.begin is None:  # a call in a shared request
+                visit.body = body
+                visit.follow(route.serve(visit))
+            else:
+                route.begin(visit, body)
         except ReadTokensFirst as first:
             first.reading.add_done_callback(partial(self._begin, visit, body))
         except Exception as fault:
@@ -526,6 +533,10 @@ class Visit:
             return 0.0
         return (self.over_s if self._began_s is None else self._began_s) - self.started_s
 
+    def dispatch(self, head: StraightHead, body: bytes, on_answer: Callable[[Answer], None]) -> None:
+        """Run a call that this request contains, as a request of the same client."""
+        self._dispatcher.begin_call(head, body, self.client, on_answer)
+
     def confirm_caller(self) -> None:
         """After a wait, in which his token may have been revoked. Raises Problem."""
         if (access := self.service.access) is not None:
@@ -536,6 +547,8 @@ class Visit:
     async def read(self, limit: int) -> bytes:
         """The whole body, of at most `limit` bytes. Raises Problem too-large, slow-body, overloaded, bad-request."""
         if self.body is not None:
+            if isinstance(self.head, StraightHead) and not self.body_bytes:
+                self.body_bytes = self._dispatcher.bodies.take(self.body, limit)
             return self.body
         body = await self._dispatcher.bodies.read(self.request, limit)
         self.body_bytes = len(body)

@@ -18,7 +18,7 @@ from multidict import CIMultiDict, CIMultiDictProxy
 from kvstore import sessions
 from kvstore.http.answers import StraightHead
 from kvstore.http.conditions import KV_FENCE
-from kvstore.paths import KEYS
+from kvstore.paths import CALLS, KEYS
 from kvstore.tracing import story
 
 HEADS_MAX = 512
@@ -28,7 +28,8 @@ PARSED_MAX = 64
 """What is remembered with one head, by route and query."""
 _BLANK_LINE = b"\r\n\r\n"
 _KEY_LINE = re.compile(
-    rb"(GET|HEAD|PUT) (" + re.escape(KEYS.encode()) + rb"[A-Za-z0-9._~!$&'()*+,;=:@%/?-]{1,4000}) HTTP/1\.1\r\n"
+    rb"(GET|HEAD|PUT|POST(?= %b )) (%b[A-Za-z0-9._~!$&'()*+,;=:@%%/?-]{1,4000}|(?<=POST )%b) HTTP/1\.1\r\n"
+    % (CALLS.encode(), KEYS.encode(), CALLS.encode())
 )
 """The characters of RFC 3986, but for those that aiohttp's parser has a word to say about. So it has of long lines."""
 _CHANGING = re.compile(
@@ -39,7 +40,7 @@ _CHANGING = re.compile(
 """Headers that have another value each time, of characters that the parser leaves as they are."""
 _CUT_OUT = rb"\r\n\1: \0"
 """Stands for such a value; no head may have a NUL."""
-_METHODS = {b"GET": "GET", b"HEAD": "HEAD", b"PUT": "PUT"}
+_METHODS = {b"GET": "GET", b"HEAD": "HEAD", b"PUT": "PUT", b"POST": "POST"}
 _OUT_OF_THE_ORDINARY = (hdrs.TRANSFER_ENCODING, hdrs.EXPECT, hdrs.UPGRADE, KV_FENCE, sessions.HEADER, story.HEADER)
 """What asks for more than an answer to the bytes that are here."""
 

@@ -10,6 +10,7 @@ from kvstore.http.access import For, Need
 from kvstore.http.answers import Answer
 from kvstore.http.batch import post_batch
 from kvstore.http.bodies import VOTE_BODY_BYTES_MAX, Headers, refuse_encoding, require_acceptable, require_json
+from kvstore.http.calls import begin_calls, post_calls
 from kvstore.http.conditions import refuse_fence
 from kvstore.http.dispatch import Check, Route, Routes, Service, Visit
 from kvstore.http.kv import KeyValue, list_keys
@@ -27,6 +28,7 @@ from kvstore.paths import (
     ACCEPT_PARTIAL,
     APPEND,
     BATCH,
+    CALLS,
     CLUSTER,
     COMMIT,
     COUNT,
@@ -131,6 +133,7 @@ def routes(service: Service, streams: Streams) -> Routes:
                 Route(replicas.show_values, READ_KEY, "page", known["values"], check=answerable)
             ),
             WATCH: readable(Route(streams.serve, READ_SOME, "watch", known["watch"], check=refuse_fence)),
+            CALLS: {"POST": Route(post_calls, TOKEN, VITAL, nothing, check=sendable, begin=begin_calls)},
             TXN: {"POST": Route(post_txn, EACH, "batch", known["txn"], check=sendable, replay=replaying(post_txn))},
             HELD_LOCKS: readable(Route(list_held, LOCK_SOME, "lock", known["locks"], check=answerable)),
             BATCH: {"POST": Route(batch, EACH, "batch", known["batch"], check=sendable, replay=replaying(batch))},

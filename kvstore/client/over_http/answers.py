@@ -7,6 +7,7 @@ import re
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from datetime import datetime
+from functools import lru_cache
 from typing import Any, TypeVar
 
 import msgspec
@@ -42,8 +43,11 @@ _MEMBER = re.compile(r'([a-z]+)=(?:"([^"]*)"|([^,\s]+))')
 def receipt_of(headers: Mapping[str, str]) -> Receipt | None:
     """The KV-Receipt, where there is one."""
     text = headers.get("KV-Receipt")
-    if text is None:
-        return None
+    return None if text is None else _parse_receipt(text)
+
+
+@lru_cache(256)  # The receipts of strong requests repeat.
+def _parse_receipt(text: str) -> Receipt | None:
     members: dict[str, Any] = {name: quoted or plain for name, quoted, plain in _MEMBER.findall(text)}
     members |= {"level": members.get("consistency"), "replicas": members.get("replicas", "").split()}
     with suppress(msgspec.ValidationError):  # another program's header

@@ -19,8 +19,7 @@ import socket
 import sys
 import weakref
 from collections.abc import Callable, Iterable, Mapping
-from contextlib import AbstractAsyncContextManager
-from dataclasses import dataclass
+from contextlib import AbstractAsyncContextManager, suppress
 from io import BytesIO
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any
@@ -64,8 +63,7 @@ _ends: weakref.WeakKeyDictionary[ClientRequest, asyncio.Future[None]] = weakref.
 """Of connections with TLS, by the first request on each."""
 
 
-@dataclass(frozen=True, slots=True)
-class NodeAnswer:
+class NodeAnswer(msgspec.Struct, frozen=True):
     """What a node answered."""
 
     status: int
@@ -93,19 +91,26 @@ class Connections:
         self.endpoints = tuple(self._urls)
         credentials.check(self.endpoints)
         self.credentials = credentials
+        self.addresses: dict[str, Any] = {}
+        """The socket address at which each endpoint was last reached."""
         self._let_go: Callable[[], object] = lambda: None
 
     def open(self) -> None:
         """On the loop that requests will run on. Anew for another, where that before has ended or is a parent's."""
         self._let_go()
         self._session = aiohttp.ClientSession(
-            connector=_Connector(),
+            connector=_Connector(self.addresses),
             cookie_jar=aiohttp.DummyCookieJar(),
             auto_decompress=False,
             middlewares=(_once,),
         )
         self._loop = asyncio.get_running_loop()
-        self._let_go = weakref.finalize(self, _let_go, self._session, self._loop, os.getpid())
+        self._others: list[Callable[[], None]] = []
+        self._let_go = weakref.finalize(self, _let_go, self._session, self._others, self._loop, os.getpid())
+
+    def adopt(self, close: Callable[[], None]) -> None:
+        """Tie other connections to these: `close` is called with them, and kept alive in a forked child as they are."""
+        self._others.append(close)
 
     @property
     def are_of_this_loop(self) -> bool:
@@ -115,6 +120,8 @@ class Connections:
     async def close(self) -> None:
         """Closes them; requests under way fail."""
         if self.are_of_this_loop:
+            for close in self._others:
+                close()
             await self._session.close()
         else:
             self._let_go()
@@ -145,7 +152,7 @@ class Connections:
             why = f"no answer within {timeout_s:.2g} s"
             raise ReadTimedOut(why) if method in READS else OutcomeUnknown(why) from error
         except aiohttp.ClientError as error:
-            raise _lost(method, str(error) or type(error).__name__) from error
+            raise lost(method, str(error) or type(error).__name__) from error
 
     def stream(
         self, endpoint: str, target: str, headers: Mapping[str, str], silence_s: float
@@ -170,7 +177,7 @@ class Connections:
         return self._session.request(
             method,
             URL(url + target, encoded=True),
-            headers={**_PLAIN, **who, **_current_trace(), **headers},
+            headers={**_PLAIN, **who, **current_trace(), **headers},
             ssl=self.credentials.context() if url.startswith("https:") else True,
             data=body or None,
             timeout=limits,
@@ -178,7 +185,7 @@ class Connections:
         )
 
 
-def _current_trace() -> dict[str, str]:
+def current_trace() -> dict[str, str]:
     """`traceparent` and `tracestate` of the caller's span. An application without OpenTelemetry does not import it."""
     headers: dict[str, str] = {}
     if "opentelemetry.trace" in sys.modules:
@@ -188,7 +195,8 @@ def _current_trace() -> dict[str, str]:
     return headers
 
 
-def _lost(method: str, why: str) -> KvstoreError:
+def lost(method: str, why: str) -> KvstoreError:
+    """Return the error for a request that was sent and got no response."""
     return ReadFailed(why) if method in READS else OutcomeUnknown(why)
 
 
@@ -206,11 +214,11 @@ async def _once(request: aiohttp.ClientRequest, handler: aiohttp.ClientHandlerTy
     except TimeoutError:  # an OSError too, but ask() knows the time that was given
         raise
     except aiohttp.ClientResponseError as error:
-        raise _lost(request.method, NO_HTTP) from error
+        raise lost(request.method, NO_HTTP) from error
     except (aiohttp.ClientError, OSError) as error:
         if fault := tls_fault(error) or await _alert_after(request):
             raise NoNodeReachable(fault, is_lasting=True) from error
-        raise _lost(request.method, str(error) or type(error).__name__) from error
+        raise lost(request.method, str(error) or type(error).__name__) from error
 
 
 async def _alert_after(request: ClientRequest) -> str | None:
@@ -224,8 +232,9 @@ async def _alert_after(request: ClientRequest) -> str | None:
 class _Connector(aiohttp.TCPConnector):
     """Makes connections, and keeps them for a while."""
 
-    def __init__(self) -> None:
+    def __init__(self, addresses: dict[str, Any]) -> None:
         super().__init__(limit=0, keepalive_timeout=KEPT_S, socket_factory=self._new_socket)
+        self._addresses = addresses
         self._unused: set[int] = set()
         """Sockets, by their numbers, that nothing was sent on yet."""
 
@@ -242,10 +251,12 @@ class _Connector(aiohttp.TCPConnector):
             is_new = number in self._unused
             self._unused.discard(number)
             # Of a new connection something may be heard before anything is said: it is no node's, and is told as such.
-            if not _is_unusable(number, is_new):
+            if not is_unusable(number, is_new):
                 if is_new and req.is_ssl() and connection.protocol is not None and (end := connection.protocol.closed):
                     end.add_done_callback(lambda done: done.cancelled() or done.exception())  # or asyncio logs it
                     _ends[req] = end
+                if address := connection.transport.get_extra_info("peername"):
+                    self._addresses[str(req.url.origin())] = address
                 return connection
             if is_new:
                 raise await _hung_up(connection)
@@ -309,18 +320,23 @@ def hints(url: URL) -> str:
 # ----------------------------------------------------------------------------------------------------------------------
 
 
-def _let_go(session: aiohttp.ClientSession, loop: asyncio.AbstractEventLoop, pid: int) -> None:
+def _let_go(
+    session: aiohttp.ClientSession, others: list[Callable[[], None]], loop: asyncio.AbstractEventLoop, pid: int
+) -> None:
     """Of a session that nobody closed, or whose event loop has ended; pid: the process that made it."""
     connector = session.connector
     if pid != os.getpid():
         # What it would do at its end, it would do to the parent's event loop, which shares its epoll with us.
-        ctypes.pythonapi.Py_IncRef(ctypes.py_object(session))
+        ctypes.pythonapi.Py_IncRef(ctypes.py_object((session, others)))
     elif connector is not None and not loop.is_running():
         session.detach()
         connector.__exit__()
+        for close in others:
+            with suppress(RuntimeError):  # The loop may be closed already.
+                close()
 
 
-def _is_unusable(number: int, is_new: bool) -> bool:
+def is_unusable(number: int, is_new: bool) -> bool:
     """Return True if the other end has closed this socket, or has sent data on a connection that was idle."""
     if not hasattr(select, "poll"):
         # Windows has only select(), which cannot tell a closed connection from a greeting on a new one.

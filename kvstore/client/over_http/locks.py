@@ -13,13 +13,13 @@ from __future__ import annotations
 import asyncio
 import logging
 from contextlib import suppress
-from dataclasses import replace
 from functools import partial
 from typing import Any
 from urllib.parse import quote
 
 import orjson
 from msgspec import convert
+from msgspec.structs import replace
 
 from kvstore.client.over_http import answers
 from kvstore.client.over_http.nodes import GIVE_BACK_S, AppliedBefore, Nodes, Request

@@ -32,16 +32,18 @@ import logging
 import math
 import random
 import secrets
-from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from functools import lru_cache
 from typing import TYPE_CHECKING, Any
 from urllib.parse import quote, urlencode
+
+from msgspec import Struct
 
 from kvstore import request_ids
 from kvstore.client.credentials import NOBODY, Credentials
 from kvstore.client.over_http.answers import error_of_fields, fields_of, read
-from kvstore.client.over_http.connections import READS, Connections, NodeAnswer
+from kvstore.client.over_http.connections import READS, Connections, NodeAnswer, current_trace
+from kvstore.client.over_http.pipeline import Exchange, Pending, Pipeline
 from kvstore.client.over_http.request_ids import Issued, RequestIds
 from kvstore.client.over_http.signs_of_life import QUIET_S, SignsOfLife
 from kvstore.client.store import TIMEOUT_S
@@ -60,7 +62,22 @@ from kvstore.errors import (
     VersionLost,
 )
 from kvstore.limits import TTL_S_MIN
-from kvstore.paths import APPEND, BATCH, CLUSTER, COUNT, LISTING, LIVE, RANDOM_KEY, TXN
+from kvstore.paths import (
+    APPEND,
+    BATCH,
+    CLUSTER,
+    COUNT,
+    GETSET,
+    INCR,
+    KEYS,
+    LISTING,
+    LIVE,
+    LOCKS,
+    RANDOM_KEY,
+    TOUCH,
+    TXN,
+)
+from kvstore.shared_calls import Call
 
 if TYPE_CHECKING:  # placement brings the engines with it, and a command that sends one request needs neither
     from kvstore.routing.route import Destination
@@ -90,9 +107,12 @@ PLAIN_S = 2.0
 """So long a node that refused an optional key is sent none with writes of that kind: its reason may pass."""
 PAGE_QUIET_S = 2.0
 """So long a page that is in no hurry is asked of one node alone: busy nodes would else each do the same work."""
+QUICK_TIMEOUT_S_MIN = 0.5
+"""A pipelined request has no timer of its own at first, so it needs this much time."""
 LOOK_TIMEOUT_S = 5.0
 MISDIRECTED = 421
 """Whoever listens there is not who was meant, and has done nothing (RFC 9110, 15.5.20): so a node's peer port says."""
+_SHORT_REQUESTS = (KEYS, INCR, APPEND, TOUCH, GETSET, TXN, LOCKS)
 _ASK_ELSEWHERE_NEXT = frozenset({503, 504, 507})  # it may be the node that is cut off or full, not the cluster
 
 _IN_WORDS: dict[type[KvstoreError], str] = {
@@ -106,15 +126,14 @@ _IN_WORDS: dict[type[KvstoreError], str] = {
 log = logging.getLogger("kvstore.client")
 
 
-@dataclass(frozen=True, slots=True)
-class Request:
+class Request(Struct, frozen=True):
     """What to ask."""
 
     method: str
     path: str
     """Percent-encoded, see key_path."""
-    query: Mapping[str, str] = field(default_factory=dict)
-    headers: Mapping[str, str] = field(default_factory=dict)
+    query: Mapping[str, str] = {}
+    headers: Mapping[str, str] = {}
     body: bytes | Callable[[float], bytes] = b""
     """A function makes it anew for each try, of the seconds that are left to wait for a lock."""
     may_repeat: bool = False
@@ -198,6 +217,8 @@ class Nodes:
         self._connections.open()
         self.life = SignsOfLife(self._why_silent)
         self.ids = RequestIds()
+        self.pipeline = Pipeline(self._connections, self.ids.note_time)
+        self._connections.adopt(self.pipeline.close)
         self._router = None
         if self._routing:
             from kvstore.routing.table import Router  # noqa: PLC0415
@@ -219,7 +240,10 @@ class Nodes:
         if request.wait_s > 0:  # may last minutes: must not keep others from being asked
             return await tries.run()
         try:
-            async with asyncio.timeout_at(tries.end_s):
+            if self._room.locked():
+                async with asyncio.timeout_at(tries.end_s):
+                    await self._room.acquire()
+            else:
                 await self._room.acquire()
         except TimeoutError:
             detail = (
@@ -322,7 +346,7 @@ class _Tries:
         self._began_s = self._trouble_since_s = self._now_s()
         self.end_s = self._began_s + request.wait_s + timeout_s
         self._not_before_s: dict[str, float] = {}
-        self._failures: Counter[str] = Counter()
+        self._failures: dict[str, int] = {}
         self._unanswered: dict[str, str] = {}
         """Why, by endpoint."""
         self._error: KvstoreError | None = None
@@ -335,18 +359,43 @@ class _Tries:
         self._route = nodes.route_of(request)
         self._may_have_id = request.may_have_id and request.is_key_optional
         self._id: Issued | None = None
+        self._begun: Exchange | None = None
+        """The first attempt, if _try_quickly() has left it unfinished."""
 
     async def run(self) -> NodeAnswer:
         """Try until there is a final response, or no time is left."""
         is_known = True
         try:
-            return await self._run()
+            return await self._try_quickly() or await self._run()
         except OutcomeUnknown:
             is_known = False
             raise
         finally:
+            if self._begun is not None:
+                self._begun.abandon()
             if self._id is not None:
                 self._nodes.ids.finish(self._id, is_known=is_known)
+
+    async def _try_quickly(self) -> NodeAnswer | None:
+        """Make the first attempt without a task or a timer, if its node is known to be healthy.
+
+        Return None if _run() has to go on: with another attempt, or with this one because it is slow.
+        """
+        request, nodes = self._request, self._nodes
+        if request.lock_tokens is not None or request.only is not None or self._timeout_s < QUICK_TIMEOUT_S_MIN:
+            return None
+        endpoint = next(nodes.in_order(self._route))
+        if not self._may_pipeline(endpoint) or endpoint in nodes.stopping or self._patience_s() < QUICK_TIMEOUT_S_MIN:
+            return None
+        if not request.is_read and (nodes.plain_until_s or not nodes.life.was_just_heard(endpoint)):
+            return None
+        exchange = self._begun = nodes.pipeline.send(endpoint, self._call(endpoint, None, self._end_of_try_s()))
+        result = await exchange.result
+        if isinstance(result, NodeAnswer) and result.status < 400:
+            self._begun = None
+            nodes.answered(result)
+            return result
+        return None if result is Pending.SLOW else await self._ask(endpoint)
 
     async def _run(self) -> NodeAnswer:
         request = self._request
@@ -354,11 +403,15 @@ class _Tries:
             now_s = self._now_s()
             whom = self._nodes.in_order(self._route) if request.only is None else [request.only]
             ready = [endpoint for endpoint in whom if self._not_before_s.get(endpoint, 0.0) <= now_s]
+            if self._begun is not None:
+                ready.sort(key=self._begun.endpoint.__ne__)
             if not ready:
                 await self._pause(min(self._not_before_s.values()) - now_s)
                 continue
             would_make_doubt = self._key is not None and self._error is not None and not self._was_lost
-            if self._patience_s() < (min(KEYED_TRY_S_MIN, self._timeout_s / 10) if would_make_doubt else LEFT_S_MIN):
+            if self._begun is None and self._patience_s() < (
+                min(KEYED_TRY_S_MIN, self._timeout_s / 10) if would_make_doubt else LEFT_S_MIN
+            ):
                 raise self._given_up()
             may_overlap = (request.is_read or request.wait_s > 0) and len(ready) > 1
             answer = await (self._ask_side_by_side(ready) if may_overlap else self._ask(ready[0]))
@@ -405,7 +458,7 @@ class _Tries:
         kind = endpoint, request.method, request.query.get("consistency"), request.path in (BATCH, LISTING)
         token, is_replay = None if request.lock_tokens is None else secrets.token_hex(24), False
         tokens = {} if request.lock_tokens is None else request.lock_tokens
-        if not self._was_lost:
+        if not self._was_lost and self._begun is None:
             is_plain = request.is_key_optional and began_s < self._nodes.plain_until_s.get(kind, 0.0)
             self._key = None if is_plain else request.idempotency_key
         try:
@@ -468,9 +521,9 @@ class _Tries:
         request, life, end_s = self._request, self._nodes.life, self._end_of_try_s()
         if request.is_read or len(self._nodes.endpoints) == 1:
             return await self._send(endpoint, token, end_s)
-        if (why := await life.why_silent(endpoint)) is not None:
+        if self._begun is None and (why := await life.why_silent(endpoint)) is not None:
             raise NoNodeReachable(why)
-        if endpoint in self._nodes.stopping:
+        if self._begun is None and endpoint in self._nodes.stopping:
             raise NoNodeReachable("it is stopping")
         try:
             async with life.watched(endpoint, None if silence is None else lambda: _settle(silence)):
@@ -485,35 +538,76 @@ class _Tries:
         return self.end_s - half_s if is_split else self.end_s
 
     async def _send(self, endpoint: str, token: str | None, end_s: float) -> NodeAnswer:
-        request, left_s = self._request, end_s - self._now_s()
-        if left_s <= 0:
+        """Send one attempt, or go on with the one that _try_quickly() began."""
+        exchange, self._begun = self._begun, None
+        if exchange is None and end_s <= self._now_s():
             raise NoNodeReachable("no time was left to ask it")
-        query, headers = dict(request.query), request.headers
+        call = self._call(endpoint, token, end_s) if exchange is None else exchange.call
+        if exchange is None and self._may_pipeline(endpoint):
+            exchange = self._nodes.pipeline.send(endpoint, call)
+        if exchange is not None and (answer := await self._result_of(exchange, end_s)) is not None:
+            return answer
+        sent_s = self._now_s()
+        if end_s <= sent_s:
+            raise NoNodeReachable("no time was left to ask it")
+        answer = await self._connections.ask(
+            endpoint, call.method, call.target, end_s - sent_s, headers=call.headers, body=call.body
+        )
+        self._nodes.ids.note_time(endpoint, answer.headers, self._now_s() - sent_s)
+        return answer
+
+    def _may_pipeline(self, endpoint: str) -> bool:
+        request, connections = self._request, self._connections
+        is_known = self._nodes.ids.is_current_node(endpoint) and endpoint in connections.addresses
+        if not (is_known and request.path.startswith(_SHORT_REQUESTS) and connections.takes_token(endpoint)):
+            return False
+        values = "".join(request.headers.values())  # The pipeline writes them as they are.
+        return values.isascii() and values.isprintable()
+
+    async def _result_of(self, exchange: Exchange, end_s: float) -> NodeAnswer | None:
+        """Wait for a pipelined request. Return None if it was not sent. Raises what Connections do."""
+        try:
+            async with asyncio.timeout_at(end_s):
+                while (result := await exchange.result) is Pending.SLOW:
+                    pass
+        except TimeoutError:
+            if exchange.connection is None:
+                raise NoNodeReachable("not connected in time") from None
+            why = f"no answer within {end_s - self._began_s:.2g} s"
+            raise (ReadTimedOut if self._request.is_read else OutcomeUnknown)(why) from None
+        finally:
+            exchange.abandon()
+        if isinstance(result, KvstoreError):
+            raise result
+        return result if isinstance(result, NodeAnswer) else None
+
+    def _call(self, endpoint: str, token: str | None, end_s: float) -> Call:
+        """Build the HTTP request of one attempt."""
+        request, now_s = self._request, self._now_s()
+        query, headers, left_s = dict(request.query), {**request.headers, **current_trace()}, end_s - now_s
         if self._key and self._may_have_id and not self._was_lost:
             self._id = self._id or self._nodes.ids.issue(endpoint)
             self._key = self._key if self._id is None else self._id.key
         if self._key:
             query["idempotency"] = _kind_of_key(self._key)
-            headers = {**headers, "Idempotency-Key": self._key}
-            headers |= self._who if self._connections.takes_token(endpoint) else {}
+            headers["Idempotency-Key"] = self._key
+            if self._connections.takes_token(endpoint) and not self._key.startswith(request_ids.PREFIX):
+                headers |= self._who
         if token and request.lock_tokens is not None:
             request.lock_tokens[token] = None
-            headers = {**headers, "KV-New-Token": token}
-        if request.waiting_since_s is not None and (waited_s := self._now_s() - request.waiting_since_s) > WAITED_S_MIN:
-            headers = {**headers, "KV-Waited": duration_text(waited_s)}
+            headers["KV-New-Token"] = token
+        if request.waiting_since_s is not None and (waited_s := now_s - request.waiting_since_s) > WAITED_S_MIN:
+            headers["KV-Waited"] = duration_text(waited_s)
         if request.ttl_s is not None:  # in coarse steps: nodes remember the queries that they have parsed
-            spent_s = 0 if self._key else int((self._now_s() - self._began_s) * 10) / 10  # a key names one request
+            spent_s = 0 if self._key else int((now_s - self._began_s) * 10) / 10  # a key names one request
             query["ttl"] = duration_text(max(request.ttl_s - spent_s, min(request.ttl_s, TTL_S_MIN)))
         if request.is_timed:
             runs_once = self._key and request.path in (BATCH, LISTING)  # the next try only waits for this one's answer
-            query["timeout"] = _node_timeout(min(self.end_s - self._now_s() if runs_once else left_s, self._timeout_s))
-        target = f"{request.path}?{urlencode(query, quote_via=quote)}" if query else request.path
+            query["timeout"] = _node_timeout(min(self.end_s - now_s if runs_once else left_s, self._timeout_s))
+        target = f"{request.path}?{_query_text(tuple(query.items()))}" if query else request.path
         wait_left_s = max(left_s - self._timeout_s, min(request.wait_s, 0.0))
         body = request.body if isinstance(request.body, bytes) else request.body(wait_left_s)
-        sent_s = self._now_s()
-        answer = await self._connections.ask(endpoint, request.method, target, left_s, headers=headers, body=body)
-        self._nodes.ids.note_time(endpoint, answer.headers, self._now_s() - sent_s)
-        return answer
+        return Call(request.method, target, headers, body)
 
     def _judge(self, endpoint: str, error: KvstoreError, is_replay: bool) -> None:
         """Notes when that node may be asked again. is_replay: all will say the same. Raises what ends the request."""
@@ -540,7 +634,7 @@ class _Tries:
         # What a node said counts for more than that another could not be reached.
         if self._error is None or not isinstance(error, NoNodeReachable) or isinstance(self._error, NoNodeReachable):
             self._error = error
-        self._failures[endpoint] += 1
+        self._failures[endpoint] = self._failures.get(endpoint, 0) + 1
         pause_s = min(FIRST_PAUSE_S * 2.0 ** min(self._failures[endpoint], DOUBLINGS_MAX), LONGEST_PAUSE_S)
         pause_s = max(pause_s * self._nodes.random.uniform(0.5, 1.0), error.fields.get("retry_after", 0.0))
         is_hopeless = not (self._nodes.is_patient or self._is_in_doubt) or "is_lasting" in error.fields
@@ -594,6 +688,11 @@ class _Tries:
 
     def _tried(self) -> str:
         return "; ".join(f"{endpoint}: {why}" for endpoint, why in self._unanswered.items())
+
+
+@lru_cache(256)
+def _query_text(parameters: tuple[tuple[str, str], ...]) -> str:
+    return urlencode(parameters, quote_via=quote)
 
 
 def _kind_of_key(key: str) -> str:

@@ -58,6 +58,10 @@ class RequestIds:
         elif took_s <= SAMPLE_S_MAX:
             self._readings[endpoint] = _Reading(int(text), self._clock.wall_ms(), self._clock.monotonic_s())
 
+    def is_current_node(self, endpoint: str) -> bool:
+        """Return True if the last response from there came from a node of a cluster that supports request ids."""
+        return endpoint in self._readings
+
     def issue(self, endpoint: str) -> Issued | None:
         """Return a new id, or None if that node has not yet shown its clock and its support for ids."""
         if (reading := self._readings.get(endpoint)) is None:

@@ -5,12 +5,12 @@ from __future__ import annotations
 import secrets
 from base64 import b64encode
 from collections.abc import Callable, Sequence
-from dataclasses import replace
 from typing import Any
 from urllib.parse import quote
 
 import msgspec
 import orjson
+from msgspec.structs import replace
 
 from kvstore import paths
 from kvstore.client.arguments import bytes_of

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import replace
+
+from msgspec.structs import replace
 
 from kvstore.client.over_http.connections import NodeAnswer
 from kvstore.client.over_http.nodes import Request

@@ -65,6 +65,10 @@ class SignsOfLife:
         node = self._nodes[endpoint]
         node.heard_s, node.patience_s = asyncio.get_running_loop().time(), SILENT_S
 
+    def was_just_heard(self, endpoint: str) -> bool:
+        """Return True if the node has answered so recently that it need not be probed."""
+        return asyncio.get_running_loop().time() - self._nodes[endpoint].heard_s < QUIET_S
+
     async def why_silent(self, endpoint: str, on_doubt: Callable[[], None] | None = None) -> str | None:
         """None when there is a sign of life of it, from just now. on_doubt: called if that takes longer than usual.
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import AsyncGenerator, Awaitable, Iterable, Sequence
-from dataclasses import replace
 from functools import partial
 from typing import Any
 from urllib.parse import quote
@@ -14,6 +13,7 @@ from weakref import WeakKeyDictionary
 import msgspec
 import orjson
 from msgspec import convert
+from msgspec.structs import replace
 
 from kvstore.addresses import parse_endpoints
 from kvstore.client import values

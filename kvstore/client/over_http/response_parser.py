@@ -1,0 +1,102 @@
+"""An incremental parser for one HTTP/1.1 response. It does no I/O."""
+
+from __future__ import annotations
+
+from multidict import CIMultiDict
+
+HEAD_BYTES_MAX = 64 << 10
+_UNTIL_CLOSED = 1 << 62
+
+
+def parse_headers(lines: str) -> CIMultiDict[str]:
+    """Parse header lines that each end with CRLF."""
+    fields = [line.partition(":") for line in lines.split("\r\n")[:-1]]
+    return CIMultiDict([(name, value.strip()) for name, _, value in fields])
+
+
+class ResponseParser:
+    """Parses the response to a request other than HEAD."""
+
+    def __init__(self) -> None:
+        self.status = 0
+        """0 until the head has arrived."""
+        self.headers: CIMultiDict[str] = CIMultiDict()
+        self.body: list[bytes] = []
+        """The parts of the body so far. The caller may remove those that it has used."""
+        self.is_complete = False
+        self.is_reusable = True
+        """Whether the connection may carry another request."""
+        self._buffer = b""
+        self._left = 0
+        """The bytes that are missing of the body, or of the current chunk."""
+        self._is_chunked = False
+
+    def feed(self, data: bytes) -> None:
+        """Consume bytes from the connection. Raises ValueError if they are not an HTTP response."""
+        data, self._buffer = self._buffer + data, b""
+        while not self.status:
+            head, separator, rest = data.partition(b"\r\n\r\n")
+            if not separator:
+                self._keep(data)
+                return
+            self._parse_head(head.decode("utf-8", "surrogateescape"))
+            data = rest
+        data = self._feed_chunks(data) if self._is_chunked else self._take(data)
+        self.is_complete = self.is_complete or not (self._is_chunked or self._left)
+        if data:
+            self.is_reusable = False
+
+    def feed_eof(self) -> None:
+        """Note that the connection has closed, which ends a body that has no length."""
+        self.is_complete = self.is_complete or self._left > _UNTIL_CLOSED // 2
+
+    def _parse_head(self, head: str) -> None:
+        first, _, lines = head.partition("\r\n")
+        if not first.startswith("HTTP/1."):
+            raise ValueError("the response is not HTTP/1")
+        if (status := int(first[9:12])) < 200:
+            return
+        headers = parse_headers(f"{lines}\r\n") if lines else self.headers
+        self.status, self.headers = status, headers
+        self.is_reusable = first[7] == "1" and "close" not in headers.get("Connection", "").lower()
+        if status in (204, 304):
+            return
+        if "Transfer-Encoding" in headers:
+            self._is_chunked = True
+        elif "Content-Length" in headers:
+            self._left = _size(headers["Content-Length"], 10)
+        else:
+            self._left, self.is_reusable = _UNTIL_CLOSED, False
+
+    def _take(self, data: bytes) -> bytes:
+        """Move the expected bytes into the body, and return the rest."""
+        part = data[: self._left]
+        self.body.append(part)
+        self._left -= len(part)
+        return data[len(part) :]
+
+    def _feed_chunks(self, data: bytes) -> bytes:
+        while data := self._take(data):
+            line, separator, rest = data.removeprefix(b"\r\n").partition(b"\r\n")
+            size = _size(line.partition(b";")[0], 16) if separator else None
+            if size == 0:
+                _, separator, rest = (b"\r\n" + rest).partition(b"\r\n\r\n")  # Trailers are skipped.
+            if not separator or size is None:
+                self._keep(data)
+                return b""
+            if size == 0:
+                self.is_complete = True
+                return rest
+            self._left, data = size, rest
+        return b""
+
+    def _keep(self, data: bytes) -> None:
+        if len(data) > HEAD_BYTES_MAX:
+            raise ValueError("a line of the response is too long")
+        self._buffer = data
+
+
+def _size(text: str | bytes, base: int) -> int:
+    if not 0 <= (size := int(text, base)) < _UNTIL_CLOSED // 4:
+        raise ValueError("the response has an impossible length")
+    return size
