@@ -11,6 +11,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from msgspec import structs
+
 from kvstore.access.rights import Grant, Right, Rights
 from kvstore.addresses import kind_of, without_user
 from kvstore.cli.cluster import ask_each, nobody_among
@@ -140,7 +142,7 @@ async def _too_new(plan: Plan, nodes: Nodes, addresses: Sequence[str]) -> dict[s
     probe = transaction_of([], [Get(plan.prefix + name) for name in "ab"], Terms("strong"))
     for address in addresses if newer else ():
         try:
-            await nodes.ask(replace(probe, only=address), LOOK_TIMEOUT_S)
+            await nodes.ask(structs.replace(probe, only=address), LOOK_TIMEOUT_S)
         except KvstoreError as error:
             if error.status == 404 or error.code == "not-yet-supported":
                 return dict.fromkeys(newer, "a node runs an older version that lacks them")

@@ -50,7 +50,7 @@ def needed(method: str, path: str) -> str | None:
         return None
     if path.startswith("/v1/snapshots"):
         return "read:"
-    if path == "/v1/txn":
+    if path in ("/v1/txn", "/v1/calls"):
         return None
     if path.startswith(("/v1/incr", "/v1/getset")) or (method, path) == ("DELETE", "/v1/kv"):
         return "write:app read:app"
