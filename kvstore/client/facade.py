@@ -15,15 +15,17 @@ import weakref
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine, Iterator
 from functools import partial, wraps
-from typing import Any, Concatenate, ParamSpec, Self, TypeVar
+from typing import Any, Concatenate, ParamSpec, Self, TypeVar, cast
+
+from msgspec import UNSET
 
 from kvstore.client.asynchronous import AsyncClient, Pages
 from kvstore.client.background_loop import BackgroundLoop
 from kvstore.client.keys import AsyncKeys, AsyncSession
 from kvstore.client.locking import Acquisition, AsyncElection, AsyncHold, AsyncLock
-from kvstore.client.store import CALLER, Store
+from kvstore.client.store import CALLER, DirectReads, Store
 from kvstore.client.updating import UPDATE_S, Change, Tries, as_one_of_several
-from kvstore.client.values import Consistency, Entry, Fence, Fencing, Leader, Written
+from kvstore.client.values import Consistency, Entry, Fence, Fencing, Leader, Value, Written
 from kvstore.client.watching import Watch
 from kvstore.errors import KvstoreError, LockLost, VersionMismatch
 
@@ -169,6 +171,25 @@ def _without_await(
     return call
 
 
+def _direct_first(
+    get: Callable[Concatenate[Keys, Given], Value | None],
+) -> Callable[Concatenate[Client, Given], Value | None]:
+    """Return a get that first tries to read in the calling thread, if the store and the arguments allow that."""
+    options = {"consistency", "timeout"}
+
+    @wraps(get)
+    def call(client: Client, /, *args: Given.args, **named: Given.kwargs) -> Value | None:
+        store = client._direct
+        if store is not None and len(args) == 1 and type(key := args[0]) is str and not client._is_async:
+            given: dict[str, Any] = named
+            terms = client._async._terms(given.get("consistency"), given.get("timeout")) if given else client._plain
+            if (not given or given.keys() <= options) and (found := store.read_direct(key, terms)) is not UNSET:
+                return found
+        return get(client, *args, **named)
+
+    return call
+
+
 def _one_by_one(
     pages: Callable[Concatenate[AsyncClient, Given], Pages],
 ) -> Callable[Concatenate[Client, Given], Iterator[Entry]]:
@@ -266,6 +287,9 @@ class Client(Keys):
         self._async: AsyncClient = AsyncClient(store, consistency=consistency)
         self._background = BackgroundLoop(self._async.close)
         self._is_async = False
+        self._direct = cast(DirectReads, store) if hasattr(store, "read_direct") else None
+        self._plain = self._async._terms(None, None)
+        """The terms of a call that has no options."""
         weakref.finalize(self, self._background.leave).atexit = False
         self._made_of = partial(Client, consistency=consistency), (store,)
 
@@ -298,6 +322,7 @@ class Client(Keys):
         """The calls for keys, whose reads at any level never show less than they have written or seen."""
         return Session(self, self._async.session(header, consistency=consistency))
 
+    get = _direct_first(Keys.get)
     count = _without_await(AsyncClient.count)
     delete_prefix = _without_await(AsyncClient.delete_prefix)
     batch = _without_await(AsyncClient.batch)

@@ -19,7 +19,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextvars import ContextVar
 from typing import Any, Protocol
 
-from msgspec import Struct
+from msgspec import Struct, UnsetType
 
 from kvstore.client import values
 from kvstore.client.events import News
@@ -154,6 +154,18 @@ class Store(Protocol):
 
     async def decision(self, name: str, *, timeout_s: float | None) -> values.Decision | None:
         """What the vote decided; None while nothing is."""
+        ...
+
+
+class DirectReads(Protocol):
+    """An optional method of a store whose data is local. Any thread may call it, with or without an event loop."""
+
+    def read_direct(self, key: str, terms: Terms) -> values.Value | UnsetType | None:
+        """Return the value, or None if there is none, without waiting for another process.
+
+        Return UNSET if that is not possible, or if anything is wrong; the caller then uses read(), which says what.
+        Sessions, `at_least` and `newer_than` are not applied.
+        """
         ...
 
 

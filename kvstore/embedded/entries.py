@@ -29,6 +29,7 @@ from kvstore.cluster.requests import (
 from kvstore.errors import KvstoreError, TooLarge
 from kvstore.storage.ballot import unix_ms_of, version_text
 from kvstore.storage.engine import CommitFailed, DiskFull, StorageError
+from kvstore.storage.record import Record
 from kvstore.storage.shared_file.errors import EntryDamaged, FileBusy, FileUnusable
 from kvstore.storage.shared_file.transaction import Reading, Writing
 from kvstore.told import expires_in_s, refusal_of
@@ -49,8 +50,10 @@ Step = WriteRequest | ReadRequest | KvstoreError
 def level_of(terms: Terms) -> Level:
     """The level; strong unless another is named. Raises BadRequest, too where one replica can't be what is asked."""
     level = Level.STRONG if terms.consistency is None else checks.level(terms.consistency)
-    checks.replicas("r", terms.r, level, _N)
-    checks.replicas("w", terms.w, level, _N)
+    if terms.r is not None:
+        checks.replicas("r", terms.r, level, _N)
+    if terms.w is not None:
+        checks.replicas("w", terms.w, level, _N)
     return level
 
 
@@ -160,11 +163,19 @@ def _read(file: Reading, look: ReadRequest, now_ms: int) -> values.Value | Kvsto
             file.put(look.key, record)
         if (conflict := change.conflict(record, ())) is not None:
             return refusal_of(conflict, "read")
+    return value_of(look.key, record, look.level, now_ms)
+
+
+def value_of(key: bytes, record: Record | None, level: Level, now_ms: int) -> values.Value | None:
+    """Return what a get shows for a record that has not expired."""
     if record is None or record.value is None:
         return None
-    age_s = None if look.level is Level.STRONG else max(0, now_ms - unix_ms_of(record.origin)) / 1000
-    version, left_s, receipt = version_text(record.origin), expires_in_s(record, now_ms), receipt_of(look.level, age_s)
-    return values.Value(look.key.decode(), record.value, version, record.content_type, left_s, receipt)
+    if level is Level.STRONG:
+        receipt = _STRONG_RECEIPT
+    else:
+        receipt = receipt_of(level, max(0, now_ms - unix_ms_of(record.origin)) / 1000)
+    version, left_s = version_text(record.origin), expires_in_s(record, now_ms)
+    return values.Value(key.decode(), record.value, version, record.content_type, left_s, receipt)
 
 
 def transact(planned: Sequence[plans.Planned], file: Writing, now_ms: int) -> list[Any]:
@@ -190,6 +201,9 @@ def never_granted(file: Reading, key: bytes, fence: Fence, done: str) -> Kvstore
 def receipt_of(level: Level, age_s: float | None = None) -> values.Receipt:
     """The file is always there. age_s: of a weak or eventual read, since the version was written."""
     return values.Receipt(level=str(level), n=_N, needed=1, acks=1, age=age_s)
+
+
+_STRONG_RECEIPT = receipt_of(Level.STRONG)
 
 
 def sweep(file: Writing, now_ms: int) -> None:

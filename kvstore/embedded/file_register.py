@@ -13,10 +13,6 @@ Notes: what stands beside a lock's register in the file, and is no part of the l
 
 Safety rests on neither: the lock grants only where a permit is left, or over grants whose lease is over; a line that is
 lost, or is full of the dead, costs time. All moments are of one era; of another era nothing is believed.
-
-Attempts carries one transaction out, however many tries it takes until the file lets it in, or its deadline is over.
-SQLite's locks are not handed on in turn: whoever asks in the right moment gets in. So the pauses are random, and grow
-shorter with the time that somebody has waited: who has waited long asks most often, and nobody is left out.
 """
 
 from __future__ import annotations
@@ -26,10 +22,8 @@ import math
 import os
 import random
 import secrets
-from collections.abc import Callable, Mapping
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Mapping
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 
@@ -39,12 +33,12 @@ from kvstore.cluster.locks.lock import Lock
 from kvstore.cluster.locks.lock_state import Grant, Identity, LockState, Wish, acquired
 from kvstore.cluster.locks.lock_state import decode as state_of
 from kvstore.cluster.locks.register import Changed, Function, MayBeChanged, NotChanged
+from kvstore.embedded.attempts import Attempts
 from kvstore.embedded.boot_id import boot_id
 from kvstore.storage.engine import CommitFailed, StorageError
 from kvstore.storage.shared_file.errors import FileBusy
-from kvstore.storage.shared_file.file import SharedFile
 from kvstore.storage.shared_file.rows import Cell
-from kvstore.storage.shared_file.transaction import Reading, Writing
+from kvstore.storage.shared_file.transaction import Writing
 from kvstore.told import lock_held
 
 # -- moments -----------------------------------------------------------------------------------------------------------
@@ -143,84 +137,6 @@ PAUSE_GROWTH = 0.05
 """Of the time waited: whoever has waited for a second does not mind another twentieth of it."""
 PAUSE_S_MAX, PAUSE_S_MAX_BEHIND = 0.05, 0.1
 """For who is first in the line, and for those behind."""
-
-
-T = TypeVar("T")
-
-# -- transactions ------------------------------------------------------------------------------------------------------
-
-LONGEST_PAUSE_S = 0.01
-"""Between the first tries: a few ordinary commits of others."""
-SHORTEST_PAUSE_S = 0.0005
-PATIENCE_S = 0.2
-"""How long somebody waits until pauses are at their shortest."""
-
-
-class Attempts:
-    """A file's transactions, carried out one after another by one thread."""
-
-    def __init__(self, file: SharedFile, source: random.Random | None = None) -> None:
-        self._file = file
-        self._random = source or random.Random()
-        self._thread: ThreadPoolExecutor | None = None
-        self._pid = 0
-
-    async def read(self, work: Callable[[Reading], T], timeout_s: float) -> T:
-        """See SharedFile.read. Raises FileBusy when the time is over."""
-        return await self._carry_out(lambda: self._file.read(work), timeout_s)
-
-    async def write(self, work: Callable[[Writing], T], timeout_s: float) -> T:
-        """See SharedFile.write. Raises FileBusy when the time is over.
-
-        Cancelling does not undo it: a transaction that is under way is finished.
-        """
-        return await self._carry_out(lambda: self._file.write(work), timeout_s)
-
-    async def close(self) -> None:
-        """Closes the file, behind what is under way."""
-        thread = self._thread if self._pid == os.getpid() else None
-        try:
-            closing = None if thread is None else asyncio.wrap_future(thread.submit(self._file.close))
-        except RuntimeError:  # the interpreter is about to end, and its threads have
-            closing = None
-        if thread is None or closing is None:
-            self._file.close()
-            return
-        await asyncio.shield(closing)
-        thread.shutdown(wait=False)
-
-    async def _carry_out(self, attempt: Callable[[], T], timeout_s: float) -> T:
-        now_s = asyncio.get_running_loop().time
-        began_s = now_s()
-        first: FileBusy | None = None
-        while True:
-            try:
-                return await self._once(attempt, began_s + timeout_s - now_s())
-            except FileBusy as busy:
-                first = first or busy  # of those in the end, the last may not have got as far as to the file
-                left_s = began_s + timeout_s - now_s()
-                if left_s <= 0:
-                    raise first from None
-                await asyncio.sleep(min(self._pause_s(now_s() - began_s), left_s))
-
-    def _pause_s(self, waited_s: float) -> float:
-        longest_s = max(LONGEST_PAUSE_S * (1 - waited_s / PATIENCE_S), SHORTEST_PAUSE_S)
-        return self._random.uniform(SHORTEST_PAUSE_S / 2, longest_s)
-
-    async def _once(self, attempt: Callable[[], T], timeout_s: float) -> T:
-        if self._thread is None or self._pid != os.getpid():  # a child has inherited the object, but not its thread
-            self._thread, self._pid = ThreadPoolExecutor(1, thread_name_prefix="kvstore-file"), os.getpid()
-        future = self._thread.submit(attempt)
-        ended = asyncio.wrap_future(future)
-        try:
-            await asyncio.wait([ended], timeout=max(timeout_s, 0))
-        except asyncio.CancelledError:
-            future.cancel()  # does nothing to what has begun
-            ended.cancel()  # or asyncio logs the error that nobody waits for
-            raise
-        if not ended.done() and future.cancel():
-            raise FileBusy("other calls of this process were not done with the file in time; nothing was begun")
-        return await ended  # it has begun, and does not last
 
 
 # -- registers ---------------------------------------------------------------------------------------------------------

@@ -1,4 +1,4 @@
-"""FileStore: a file as a Store. Each call is one transaction; locks and votes are the cluster's own, over a row."""
+"""FileStore: a file as a Store. Each call is one atomic step; locks and votes are the cluster's own, over a row."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from functools import partial
 from typing import Any, TypeVar
 
 import msgspec
+from msgspec import UNSET, UnsetType
 
 from kvstore import checks
 from kvstore.client import plans, values
@@ -27,13 +28,15 @@ from kvstore.cluster.locks.vote import Vote, vote_key
 from kvstore.cluster.protocol.messages import KEY_BYTES_MAX
 from kvstore.cluster.requests import WriteRequest
 from kvstore.embedded import entries, repeats, watching
+from kvstore.embedded.attempts import Attempts
 from kvstore.embedded.entries import Expired, storage_error
-from kvstore.embedded.file_register import Attempts, FileRegister, LeaseTimes, LockRegister, Wait, era_of_host
+from kvstore.embedded.file_register import FileRegister, LeaseTimes, LockRegister, Wait, era_of_host
 from kvstore.errors import KvstoreError, LockHeld, OutcomeUnknown, Unavailable
 from kvstore.idempotency import fingerprints, legacy
 from kvstore.idempotency.fingerprints import Fingerprints
 from kvstore.limits import LIST_LIMIT_MAX
 from kvstore.storage.engine import StorageError
+from kvstore.storage.shared_file.direct import Declined
 from kvstore.storage.shared_file.file import SharedFile
 from kvstore.storage.shared_file.rows import Cell
 from kvstore.storage.shared_file.transaction import Reading, Writing
@@ -48,6 +51,8 @@ GIVE_UP_S = 5.0
 LOCKS_PAGE = 1_000
 LOOKUP_S = 0.25
 """The time for reading an idempotency record after a write has failed."""
+READS_PER_YIELD = 16
+"""A direct read never suspends its task. After this many, the task yields so that a polling loop starves no other."""
 
 
 class FileStore:
@@ -67,7 +72,9 @@ class FileStore:
         self._path, self._clock = path, clock or SystemClock()
         self._random = source or random.Random()
         self.timeout_s = timeout_s
-        self._attempts = Attempts(SharedFile(path), self._random)
+        self._file = SharedFile(path)
+        self._attempts = Attempts(self._file, self._random)
+        self._reads = 0
         self._era = era_of_host()
         self._times = LeaseTimes(self._clock)
         self._cleaning: set[asyncio.Task[None]] = set()
@@ -92,11 +99,29 @@ class FileStore:
     async def read(self, what: values.Get, terms: Terms) -> values.Value | None:
         """The value; None where there is none."""
         wanted = Wanted(what.key, terms)
-        (found,) = await self._carried_out(what, terms)
-        if isinstance(found, KvstoreError):
-            raise found
-        assert not isinstance(found, values.Written)
+        self._reads += 1
+        if self._reads % READS_PER_YIELD == 0:
+            await asyncio.sleep(0)
+        found = self.read_direct(what.key, terms, may_queue=False) if what.fence is None else UNSET
+        if found is UNSET:
+            (result,) = await self._carried_out(what, terms)
+            if isinstance(result, KvstoreError):
+                raise result
+            assert not isinstance(result, values.Written)
+            found = result
         return await wanted.of(found, partial(self._read, Reading.last_version, terms.timeout_s))
+
+    def read_direct(self, key: str, terms: Terms, may_queue: bool = True) -> values.Value | UnsetType | None:
+        """See DirectReads. may_queue: whether to wait for the direct read of another thread."""
+        try:
+            level, encoded = entries.level_of(terms), checks.key(key.encode())
+            record = self._file.read_direct(encoded, may_queue)
+        except (Declined, KvstoreError, UnicodeEncodeError):
+            return UNSET
+        now_ms = self._clock.wall_ms()
+        if record is not None and record.is_expired(now_ms):
+            return UNSET  # it has to be deleted on disk before it is reported as absent
+        return entries.value_of(encoded, record, level, now_ms)
 
     async def exists(self, key: str, terms: Terms) -> bool:
         """Whether it has a value."""

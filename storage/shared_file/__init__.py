@@ -8,6 +8,6 @@ decided above.
 - A row that has rotted is EntryDamaged, never an absence.
 - A file that is not ours, or of a newer schema, is refused before anything in it is changed.
 
-Reading order: schema (tables, settings and why), errors, places, rows, transaction, forks, file. DESIGN.md in storage/
-says why there is no write-ahead log.
+Reading order: schema (tables, settings and why), errors, places, rows, transaction, forks, direct, file, group_commit.
+DESIGN.md in storage/ says why there is no write-ahead log.
 """

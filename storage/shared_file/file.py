@@ -1,4 +1,4 @@
-"""SharedFile: one file on a local disk, one connection, one transaction at a time per process.
+"""SharedFile: one file on a local disk, with one connection for transactions, which run one at a time.
 
 Any thread may call; they take turns. Each call is one attempt, which lasts as long as a transaction does and at most
 BUSY_MS longer, or COMMIT_WAIT_S where others read: whoever is told FileBusy tries again, with a pause, until its own
@@ -21,7 +21,9 @@ from typing import TypeVar
 
 from kvstore.storage.engine import CommitFailed, DiskFull, FolderUnusable, StorageError
 from kvstore.storage.names import sync_path
+from kvstore.storage.record import Record
 from kvstore.storage.shared_file import forks, schema
+from kvstore.storage.shared_file.direct import Declined, DirectReader
 from kvstore.storage.shared_file.errors import EntryDamaged, FileBusy, FileFailed, FileUnusable
 from kvstore.storage.shared_file.places import network_of
 from kvstore.storage.shared_file.rows import file_checksum
@@ -50,7 +52,17 @@ class SharedFile:
         self._identity: tuple[int, int] | None = None
         """Device and number of the file that was opened first."""
         self._is_closed = self._is_lost = False
+        self._direct = DirectReader(self.path)
         forks.watch_over(self)
+
+    def read_direct(self, key: bytes, may_queue: bool) -> Record | None:
+        """Return the entry without waiting for a transaction or another process. Raises Declined; then use read().
+
+        may_queue: whether to wait for the direct read of another thread, which an event loop must not do.
+        """
+        if self._connection is None or self._pid != os.getpid():  # a transaction has to check the file first
+            raise Declined
+        return self._direct.entry(key, self._identity, may_queue)
 
     def read(self, work: Callable[[Reading], T]) -> T:
         """What the work makes of the file as it is at one moment.
@@ -85,6 +97,8 @@ class SharedFile:
 
     def close(self) -> None:
         """Closes it, for good, when the transaction under way has ended. Idempotent."""
+        self._notice_fork()
+        self._direct.close()  # not under the guard: a fork takes both guards, in either order
         with self.guard:
             self._is_closed = True
             self._disconnect()
@@ -98,12 +112,18 @@ class SharedFile:
 
     # ---------------------------------------------------------------------------------------------------------------
 
+    def _notice_fork(self) -> None:
+        """Start over after a fork that Python did not see. A thread that no longer exists may hold a guard."""
+        if self._pid != os.getpid():
+            self.guard = threading.RLock()
+            self._direct.forget_connection()
+            self._direct = DirectReader(self.path)
+            self.forget_connection()
+
     @contextmanager
     def _in_turn(self) -> Iterator[sqlite3.Connection]:
         """The connection, for this thread alone; what SQLite says becomes what the caller is told."""
-        if self._pid != os.getpid():  # forked where Python did not see it: a thread that is not here may hold the guard
-            self.guard = threading.RLock()
-            self.forget_connection()
+        self._notice_fork()
         with self.guard:
             try:
                 yield self._connected()

@@ -16,19 +16,34 @@ _NETWORK = re.compile(
     r"|fuse\.(sshfs|glusterfs|ceph|ceph-fuse|s3fs|rclone|gcsfuse|goofys|davfs2?|moosefs|mfs|curlftpfs|seaweedfs)"
 )
 _ESCAPE = re.compile(r"\\([0-7]{3})")
+_RELIABLE_CTIME = frozenset({"ext4", "xfs", "btrfs", "tmpfs", "overlay"})
 
 
 def network_of(path: str) -> str | None:
     """The network file system that this file or folder lies on; None where it lies on none, as far as can be told."""
-    try:
-        mounts = _MOUNTS.read_text(errors="surrogateescape")
-    except OSError:
-        return None
-    return network_in(mounts, os.path.realpath(path))
+    return network_in(_mounts(), os.path.realpath(path))
 
 
 def network_in(mounts: str, path: str) -> str | None:
-    """The same, by the text of /proc/self/mountinfo; the last and longest of the mounts above the path counts."""
+    """The same, by the text of /proc/self/mountinfo."""
+    kind = _file_system_in(mounts, path)
+    return kind if _NETWORK.fullmatch(kind) else None
+
+
+def has_reliable_ctime(path: str) -> bool:
+    """Return whether the file's file system is known to update the change time before each write changes any data."""
+    return _file_system_in(_mounts(), os.path.realpath(path)) in _RELIABLE_CTIME
+
+
+def _mounts() -> str:
+    try:
+        return _MOUNTS.read_text(errors="surrogateescape")
+    except OSError:
+        return ""
+
+
+def _file_system_in(mounts: str, path: str) -> str:
+    """Return the type of the last and longest of the mounts above the path, or "" if there is none."""
     best, kind = "", ""
     for line in mounts.splitlines():
         mount, dash, about = line.partition(" - ")
@@ -39,4 +54,4 @@ def network_in(mounts: str, path: str) -> str | None:
         is_above = path == point or path.startswith(point.rstrip("/") + "/")
         if is_above and len(point) >= len(best):
             best, kind = point, about.split(" ")[0]
-    return kind if _NETWORK.fullmatch(kind) else None
+    return kind

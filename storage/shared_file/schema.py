@@ -33,6 +33,8 @@ CACHE_KIB = 8 * 1024
 
 JOURNAL_MODE = "persist"
 
+_CACHE_SIZE = Setting("cache_size", -CACHE_KIB, "memory is bounded; negative is in KiB")
+
 SETTINGS = (
     *SHARED_SETTINGS,
     Setting("busy_timeout", BUSY_MS, "wait a moment for another process rather than fail at once"),
@@ -41,8 +43,11 @@ SETTINGS = (
     Setting("synchronous", 2, "FULL: the journal, the file and the journal's end are on disk before a commit returns"),
     Setting("fullfsync", 1, "macOS: fsync alone leaves data in the drive's cache"),
     Setting("journal_size_limit", JOURNAL_BYTES_MAX, "a journal that has grown shrinks again"),
-    Setting("cache_size", -CACHE_KIB, "memory is bounded; negative is in KiB"),
+    _CACHE_SIZE,
 )
+
+DIRECT_READ_SETTINGS = (*SHARED_SETTINGS, _CACHE_SIZE)
+"""The settings of the read-only connections in direct.py."""
 
 TABLES = (
     """CREATE TABLE entries (

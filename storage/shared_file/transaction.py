@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import cached_property
+from typing import TypeVar
 
 from kvstore.storage.ballot import BALLOT_MAX, COUNTER_BITS, EPOCH_MS, SLOT_BITS
 from kvstore.storage.record import Record
@@ -21,6 +22,8 @@ from kvstore.storage.shared_file.rows import (
     record_of,
     register_row,
 )
+
+T = TypeVar("T")
 
 _MS_SHIFT = COUNTER_BITS + SLOT_BITS
 """A version is a ballot without a slot: milliseconds, and a counter below them."""
@@ -135,6 +138,27 @@ class Writing(Reading):
         """Forgets the register."""
         self.is_dirty = True
         self._connection.execute(schema.DROP_REGISTER, (key,))
+
+    def in_savepoint(self, work: Callable[[Writing], T]) -> tuple[T | None, Exception | None, bool]:
+        """Run work that may fail alone. Return its result, its error, and whether it changed anything.
+
+        An error undoes only this work's changes. SQLite's own errors are raised instead of returned, because SQLite
+        may have rolled back the whole transaction.
+        """
+        was_dirty, self.is_dirty = self.is_dirty, False
+        result, failure = None, None
+        self._connection.execute("SAVEPOINT one_write")
+        try:
+            result = work(self)
+        except sqlite3.Error:
+            raise
+        except Exception as error:
+            self._connection.execute("ROLLBACK TO one_write")
+            vars(self).pop("changes", None)  # the work may have created the table of changes
+            failure, self.is_dirty = error, False
+        self._connection.execute("RELEASE one_write")
+        has_changes, self.is_dirty = self.is_dirty, self.is_dirty or was_dirty
+        return result, failure, has_changes
 
     def finish(self) -> None:
         """Called before the commit."""

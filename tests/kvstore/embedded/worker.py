@@ -25,7 +25,8 @@ from typing import Any
 
 import kvstore
 from kvstore.cluster.clock import SystemClock
-from kvstore.embedded.file_register import Attempts, FileRegister
+from kvstore.embedded.attempts import Attempts
+from kvstore.embedded.file_register import FileRegister
 from kvstore.storage.shared_file.file import SharedFile
 
 LOCK, COUNTER = "the lock", "counter"

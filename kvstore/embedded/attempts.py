@@ -1,0 +1,102 @@
+"""Runs a file's transactions on a worker thread, and retries each until the file is free or its deadline has passed.
+
+SQLite does not grant its locks in order of arrival. The pauses between retries are therefore random, and they get
+shorter the longer a caller has waited, so that no caller starves.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import random
+from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor
+from typing import TypeVar
+
+from kvstore.storage.shared_file.errors import FileBusy
+from kvstore.storage.shared_file.file import SharedFile
+from kvstore.storage.shared_file.group_commit import WriteQueue
+from kvstore.storage.shared_file.transaction import Reading, Writing
+
+T = TypeVar("T")
+
+LONGEST_PAUSE_S = 0.01
+"""Between the first tries: a few ordinary commits of others."""
+SHORTEST_PAUSE_S = 0.0005
+PATIENCE_S = 0.2
+"""How long somebody waits until pauses are at their shortest."""
+
+
+class _Worker:
+    """The thread that runs a file's transactions in one process, and the writes that wait for it."""
+
+    def __init__(self, file: SharedFile) -> None:
+        self.pid = os.getpid()
+        self.thread = ThreadPoolExecutor(1, thread_name_prefix="kvstore-file")
+        self.writes = WriteQueue(file, self.thread.submit)
+
+
+class Attempts:
+    """A file's transactions, carried out one after another by one thread."""
+
+    def __init__(self, file: SharedFile, source: random.Random | None = None) -> None:
+        self._file = file
+        self._random = source or random.Random()
+        self._worker: _Worker | None = None
+
+    async def read(self, work: Callable[[Reading], T], timeout_s: float) -> T:
+        """See SharedFile.read. Raises FileBusy when the time is over."""
+        return await self._carry_out(lambda worker: worker.thread.submit(self._file.read, work), timeout_s)
+
+    async def write(self, work: Callable[[Writing], T], timeout_s: float) -> T:
+        """See SharedFile.write. Concurrent writes share a commit. Raises FileBusy when the time is over.
+
+        Cancelling does not undo it: a transaction that is under way is finished.
+        """
+        return await self._carry_out(lambda worker: worker.writes.submit(work), timeout_s)
+
+    async def close(self) -> None:
+        """Closes the file, behind what is under way."""
+        thread = self._worker.thread if self._worker is not None and self._worker.pid == os.getpid() else None
+        try:
+            closing = None if thread is None else asyncio.wrap_future(thread.submit(self._file.close))
+        except RuntimeError:  # the interpreter is about to end, and its threads have
+            closing = None
+        if thread is None or closing is None:
+            self._file.close()
+            return
+        await asyncio.shield(closing)
+        thread.shutdown(wait=False)
+
+    async def _carry_out(self, submit: Callable[[_Worker], Future[T]], timeout_s: float) -> T:
+        now_s = asyncio.get_running_loop().time
+        began_s = now_s()
+        first: FileBusy | None = None
+        while True:
+            try:
+                return await self._once(submit, began_s + timeout_s - now_s())
+            except FileBusy as busy:
+                first = first or busy  # of those in the end, the last may not have got as far as to the file
+                left_s = began_s + timeout_s - now_s()
+                if left_s <= 0:
+                    raise first from None
+                await asyncio.sleep(min(self._pause_s(now_s() - began_s), left_s))
+
+    def _pause_s(self, waited_s: float) -> float:
+        longest_s = max(LONGEST_PAUSE_S * (1 - waited_s / PATIENCE_S), SHORTEST_PAUSE_S)
+        return self._random.uniform(SHORTEST_PAUSE_S / 2, longest_s)
+
+    async def _once(self, submit: Callable[[_Worker], Future[T]], timeout_s: float) -> T:
+        if self._worker is None or self._worker.pid != os.getpid():  # a child inherits the object, but not its thread
+            self._worker = _Worker(self._file)
+        future = submit(self._worker)
+        ended = asyncio.wrap_future(future)
+        try:
+            await asyncio.wait([ended], timeout=max(timeout_s, 0))
+        except asyncio.CancelledError:
+            future.cancel()  # does nothing to what has begun
+            ended.cancel()  # or asyncio logs the error that nobody waits for
+            raise
+        if not ended.done() and future.cancel():
+            raise FileBusy("other calls of this process were not done with the file in time; nothing was begun")
+        return await ended  # it has begun, and does not last

@@ -1,0 +1,191 @@
+"""Reads one entry in the caller's thread, without waiting for another process or for a commit.
+
+A direct read either returns the committed entry or raises Declined. After Declined, the caller uses an ordinary
+transaction, which waits for locks, recovers from crashes and reports errors. There are two ways to read directly.
+
+A locked read is one SELECT on a read-only connection with no busy timeout. It is always possible, but SQLite spends
+more than ten system calls on taking the shared lock, looking for a hot journal and releasing the lock.
+
+An unlocked read is one SELECT on a connection that treats the file as immutable, followed by one stat(). Its result is
+used only if the file's inode, size and change time (ctime) are still those of a snapshot. That is safe because:
+
+1. The snapshot's ctime was already in the past, by the clock that the kernel stamps files with, before a locked read
+   succeeded. The locked read proves that the file then held only committed, durable data and that nobody was writing.
+2. Every later write therefore sets a different ctime, and the kernel sets it before it changes the data. This holds
+   for a commit, for pages that a large transaction writes early, and for a program that overwrites the file.
+3. So if stat() shows the same ctime after the SELECT, the file has not changed since the locked read.
+
+Step 2 needs a file system that is known to behave this way, and a wall clock that was not set back. Unlocked reads are
+used only while both hold.
+"""
+
+from __future__ import annotations
+
+import _thread
+import os
+import sqlite3
+import sys
+import time
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+from kvstore.storage.engine import StorageError
+from kvstore.storage.record import Record
+from kvstore.storage.shared_file import forks, schema
+from kvstore.storage.shared_file.places import has_reliable_ctime
+from kvstore.storage.shared_file.rows import record_of
+from kvstore.storage.sqlite.rows import Row, text_of
+from kvstore.storage.sqlite.writer import apply_settings
+
+READS_BEFORE_SNAPSHOT = 16
+"""A snapshot needs a new connection, so it is taken only after this many reads have found the file unchanged."""
+
+CLOCK_TOLERANCE_NS = 1_000_000
+"""A snapshot survives if the wall clock is set back by less than this. Its ctime is at least twice as old."""
+
+_CLOCK_REALTIME_COARSE = 5
+"""Linux's number for the clock that stamps files. The time module has no name for it."""
+
+_SECOND_NS = 1_000_000_000
+
+Stamp = tuple[int, int, int, int]
+"""The device, inode, size and ctime in nanoseconds of a file."""
+
+
+class Declined(Exception):
+    """The entry cannot be read directly at this moment. Read it in an ordinary transaction."""
+
+
+class _Snapshot(NamedTuple):
+    """A connection without locks, and the conditions under which its results are current."""
+
+    connection: sqlite3.Connection
+    stamp: Stamp
+    clock_offset_min_ns: int
+    """The wall clock minus the monotonic clock falls below this if the wall clock is set back."""
+
+
+class DirectReader:
+    """The direct reads of one SharedFile. Threads take turns, each for the duration of one SELECT."""
+
+    def __init__(self, path: str) -> None:
+        self._path = path
+        self.guard = _thread.RLock()
+        """Held while a connection is in use. It is a real lock even under gevent, because no holder ever yields."""
+        self._locked: sqlite3.Connection | None = None
+        self._snapshot: _Snapshot | None = None
+        self._last_stamp: Stamp | None = None
+        self._unchanged_reads = 0
+        self._has_reliable_ctime = self._is_closed = False
+        forks.watch_over(self)
+
+    def entry(self, key: bytes, identity: tuple[int, int] | None, may_queue: bool) -> Record | None:
+        """Return the verified entry, or None if there is no row. Raises Declined.
+
+        identity: the device and inode that the path must still have. may_queue: whether to wait for the direct read
+        of another thread.
+        """
+        try:
+            if not self.guard.acquire(may_queue):  # inside the try block, so that Ctrl-C cannot leave the guard held
+                raise Declined
+            rows = self._read_unlocked(key)
+            if rows is None:
+                rows = self._read_locked(key, identity)
+            return record_of(rows[0]) if rows else None
+        except (sqlite3.Error, StorageError, OSError) as error:
+            if getattr(error, "sqlite_errorcode", None) != sqlite3.SQLITE_BUSY:
+                self._disconnect()
+            raise Declined from error
+        finally:
+            try:  # noqa: SIM105 - a signal handler could run inside suppress(), before the release
+                self.guard.release()
+            except RuntimeError:  # it was not acquired
+                pass
+
+    def close(self) -> None:
+        """Close the connections. Later reads are declined."""
+        with self.guard:
+            self._is_closed = True
+            self._disconnect()
+
+    def forget_connection(self) -> None:
+        """See forks.Forkable."""
+        if self._locked is not None:
+            forks.keep_unclosed(self._locked)
+        if self._snapshot is not None:
+            forks.keep_unclosed(self._snapshot.connection)
+        self._locked = self._snapshot = None
+
+    def _read_unlocked(self, key: bytes) -> list[Row] | None:
+        """Return the key's rows from the snapshot, or None if there is no snapshot that is still current."""
+        if self._snapshot is None:
+            return None
+        connection, stamp, clock_offset_min_ns = self._snapshot
+        try:
+            rows = connection.execute(schema.SELECT_ENTRY, (key,)).fetchall()
+        except (sqlite3.Error, MemoryError):  # a concurrent write can make the pages look like anything
+            rows = None
+        if rows is None or _stamp_of(self._path) != stamp or time.time_ns() - time.monotonic_ns() < clock_offset_min_ns:
+            self._drop_snapshot()
+            return None
+        return rows
+
+    def _read_locked(self, key: bytes, identity: tuple[int, int] | None) -> list[Row]:
+        stamp = _stamp_of(self._path)
+        if self._is_closed or stamp[:2] != identity:
+            self._disconnect()
+            raise Declined
+        if self._locked is None:
+            self._locked = self._connect("mode=ro")  # read-only, so that it never has to roll a hot journal back
+            self._has_reliable_ctime = has_reliable_ctime(self._path)
+        self._unchanged_reads = self._unchanged_reads + 1 if stamp == self._last_stamp else 0
+        self._last_stamp = stamp
+        clock_offset_ns = self._clock_offset_if_snapshot_is_due(stamp)
+        rows = self._locked.execute(schema.SELECT_ENTRY, (key,)).fetchall()
+        # If another program has switched the file to a write-ahead log, commits no longer change the file itself.
+        if clock_offset_ns is not None and self._locked.execute("PRAGMA journal_mode").fetchall() != [("wal",)]:
+            self._snapshot = _Snapshot(
+                self._connect("mode=ro&immutable=1"), stamp, clock_offset_ns - CLOCK_TOLERANCE_NS
+            )
+        return rows
+
+    def _clock_offset_if_snapshot_is_due(self, stamp: Stamp) -> int | None:
+        """Return the wall clock minus the monotonic clock if any future write is certain to change this stamp."""
+        if sys.platform != "linux" or not self._has_reliable_ctime or self._unchanged_reads < READS_BEFORE_SNAPSHOT:
+            return None
+        monotonic_ns = time.monotonic_ns()  # first, so that a pause here can only make the offset too strict
+        offset_ns = time.time_ns() - monotonic_ns
+        ctime_ns = stamp[3]
+        is_past = ctime_ns + 2 * CLOCK_TOLERANCE_NS < time.clock_gettime_ns(_CLOCK_REALTIME_COARSE)
+        has_fractions = ctime_ns % _SECOND_NS != 0  # ext4 with small inodes stores whole seconds
+        return offset_ns if is_past and has_fractions else None
+
+    def _connect(self, options: str) -> sqlite3.Connection:
+        uri = f"{Path(self._path).as_uri()}?{options}"
+        connection = sqlite3.connect(uri, uri=True, isolation_level=None, check_same_thread=False, timeout=0)
+        try:
+            connection.text_factory = text_of
+            apply_settings(connection, schema.DIRECT_READ_SETTINGS)
+        except BaseException:
+            connection.close()
+            raise
+        return connection
+
+    def _drop_snapshot(self) -> None:
+        snapshot, self._snapshot, self._unchanged_reads = self._snapshot, None, 0
+        if snapshot is not None:
+            with suppress(sqlite3.Error):
+                snapshot.connection.close()
+
+    def _disconnect(self) -> None:
+        self._drop_snapshot()
+        locked, self._locked = self._locked, None
+        if locked is not None:
+            with suppress(sqlite3.Error):
+                locked.close()
+
+
+def _stamp_of(path: str) -> Stamp:
+    status = os.stat(path)
+    return status.st_dev, status.st_ino, status.st_size, status.st_ctime_ns
