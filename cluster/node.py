@@ -456,7 +456,8 @@ class ClusterNode:
     def _floor_of(self, key: bytes) -> int:
         """Return the ballot up to which some replica may have purged the tombstones of the key's partition."""
         partition = self.trees.partition_of(key)
-        return max(self.marks.floors.get(partition, 0), self.replica.gates.sealed(partition))
+        floor, seal = self.marks.floors.get(partition, 0), self.replica.gates.sealed(partition)
+        return max(floor, seal, self.floors.highest_before_start())
 
     async def _tell_figures(self, respond: Respond, token: int) -> None:
         respond(token, Stats(await self._figures()) if self._figures else Unfit("nobody measures this node"))

@@ -11,6 +11,7 @@ from functools import partial
 from tests.protocol import test_forgetful_schedules as forgetful
 from tests.protocol import test_moving_schedules as moving
 from tests.protocol import test_random_schedules as plain
+from tests.protocol import test_request_log_schedules as logs
 from tests.protocol import test_straight_schedules as straight
 from tests.protocol import test_wrong_clocks as wrong_clocks
 from tests.protocol.world import Rules
@@ -30,6 +31,7 @@ def main(seeds: int = 20_000, first: int = 0) -> int:
         (name, partial(forgetful.holds, options=options, rules=Rules())) for name, options in forgetful.PRESETS.items()
     ]
     schedules += [(name, partial(moving.holds, options=options)) for name, options in moving.PRESETS.items()]
+    schedules += [(name, partial(logs.holds, options=options)) for name, options in logs.PRESETS.items()]
     schedules += [("a clock that is wrong", partial(wrong_clocks.holds, rules=Rules()))]
     for name, holds in schedules:
         bad = [seed for seed in range(first, first + seeds) if not holds(seed)]

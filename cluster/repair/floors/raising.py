@@ -54,6 +54,7 @@ class Floors:
             raise ValueError(f"deletions must be at least {shortest_s:g} s old when they are purged")
         self._parts, self._comparing, self._purge_after_s = parts, comparing, purge_after_s
         self._passes = 0
+        self._purgeable_at_start_s = parts.context.clock.monotonic_s() - max(purge_after_s - clock_offset_max_s, 0.0)
         self.held_back_by: dict[int, str] = {}
         """Partition -> why its floor could not be raised, when that was last tried; only those led by this node."""
 
@@ -93,6 +94,14 @@ class Floors:
         """How long ago lies what the floor of a partition covers; None where nothing was purged yet."""
         floor = self._parts.marks.floors.get(partition)
         return None if floor is None else max(self._parts.context.ballots.now_ms() - unix_ms_of(floor), 0) / 1000
+
+    def highest_before_start(self) -> int:
+        """Return an upper bound of the floors that this node can have confirmed before it started.
+
+        A restart forgets the seals, but the other replicas may still purge up to such a floor.
+        """
+        context = self._parts.context
+        return context.ballots.since(int((context.clock.monotonic_s() - self._purgeable_at_start_s) * 1000))
 
     def _floor(self) -> int | None:
         """The ballot to raise a floor to: no two nodes ever take the same."""

@@ -1,0 +1,376 @@
+"""A model of retry-safe writes: three nodes and one key, with the product's own proposer, acceptor and log rules.
+
+One seed decides the whole schedule. Clients send any attempt to any node, again and late. Messages are lost, delayed
+and repeated. Nodes time out and restart, their clocks differ, readers write records back, and tombstones are purged.
+
+The model does not trust the request log to say what happened. It records which writes each proposed ballot contains.
+A write has taken effect once a quorum has accepted a ballot that contains it. The invariants are:
+
+* No request takes effect twice.
+* A request that any attempt was refused for never takes effect, and neither does an attempt that was "not applied".
+* A successful response, replayed or not, has the version and the value of the write that took effect.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict, deque
+from dataclasses import dataclass, field
+from random import Random
+from types import SimpleNamespace
+
+from kvstore.cluster.ballot_clock import BallotClock
+from kvstore.cluster.coordination.writing.unprepared import UnpreparedPuts
+from kvstore.cluster.protocol import retries
+from kvstore.cluster.protocol.acceptor import Acceptor, newest
+from kvstore.cluster.protocol.changes import Put, is_unconditional_put
+from kvstore.cluster.protocol.edits import Add, Edit, Edited, Set
+from kvstore.cluster.protocol.messages import Accept, Held, Lost, Prepare, Read
+from kvstore.cluster.protocol.prepared import PreparedBallots
+from kvstore.cluster.protocol.proposer import Proposer, Uncertain, accept_after_promises, straight_accept
+from kvstore.cluster.protocol.steps import Pause
+from kvstore.cluster.requests import Condition, ConditionKind, Written
+from kvstore.storage.ballot import EPOCH_MS, NONE, unix_ms_of
+from kvstore.storage.record import ReplicaState
+from kvstore.storage.request_log import RequestId
+
+KEY, SLOTS, QUORUM = b"k", (0, 1, 2), 2
+TOPOLOGY = SimpleNamespace(move=None, replicas_of=lambda key: SLOTS)
+CLOCK_OFFSET_MS_MAX, PURGE_AFTER_MS = 200, 1_000
+
+
+class Violation(Exception):
+    """An invariant does not hold."""
+
+
+@dataclass(frozen=True)
+class Options:
+    """The mixture of one schedule. The numbers from `retry` on are weights, beside 10 for delivering a message."""
+
+    kinds: tuple[str, ...] = ("put", "delete", "create", "swap", "incr", "getset", "plain put")
+    steps: int = 150
+    loss: float = 0.15
+    pauses_ms: tuple[int, ...] = (1, 5, 30, 300)
+    retry: float = 1.5
+    write_back: float = 0.5
+    timeout: float = 0.1
+    restart: float = 0.05
+    purge: float = 0.0
+
+
+@dataclass(eq=False)
+class Attempt:
+    """One arrival of a write at a node."""
+
+    change: Put | Edit
+    is_not_applied: bool = False
+
+
+@dataclass(frozen=True)
+class Application:
+    """A write inside a proposal, with the version that it got and the value that it replaced."""
+
+    attempt: Attempt
+    version: int
+    replaced: bytes | None
+
+
+@dataclass
+class Client:
+    """Issues request ids as kvstore/client/over_http/request_ids.py does."""
+
+    name: int
+    count: int = 0
+    created_ms: int = 0
+    unfinished: set[int] = field(default_factory=set)
+
+    def issue(self, now_ms):
+        self.count += 1
+        self.created_ms = max(self.created_ms, now_ms)
+        self.unfinished.add(self.count)
+        return RequestId(self.name, self.count, self.created_ms, min(self.unfinished))
+
+
+class RecordingProposer(Proposer):
+    """The product's proposer, which also tells the model what each of its ballots contains."""
+
+    def _accept(self, ballot, base, record):
+        self.on_proposal(ballot, base, record)
+        return super()._accept(ballot, base, record)
+
+
+class Node:
+    """A replica and a primary. It chooses among the three ways to propose as Primary._propose does."""
+
+    def __init__(self, world, slot):
+        self.world, self.slot = world, slot
+        self.offset_ms = world.random.randrange(CLOCK_OFFSET_MS_MAX)
+        self.state, self.floor = ReplicaState(), NONE
+        self._start(ceiling_ms=0)
+
+    def wall_ms(self):
+        return self.world.now_ms + self.offset_ms
+
+    def monotonic_s(self):
+        return self.world.now_ms / 1000
+
+    def _start(self, ceiling_ms):
+        self.ballots = BallotClock(self, self.slot, ceiling_ms, lambda _, done: done())
+        self.unprepared = UnpreparedPuts(self.ballots, self.slot, CLOCK_OFFSET_MS_MAX / 1000)
+        self.prepared = PreparedBallots(lambda _: self.state)
+        self.floor_before_start = self.ballots.since(PURGE_AFTER_MS - CLOCK_OFFSET_MS_MAX)
+        self.seal, self.queue = NONE, deque()
+        self.attempt = self.ask = None
+
+    def restart(self):
+        self._start(self.ballots.seal())
+
+    def known_floor(self):
+        """Return the ballot up to which any replica may have purged tombstones, as ClusterNode._floor_of does."""
+        return max(self.floor, self.seal, self.floor_before_start)
+
+    # -- the replica ---------------------------------------------------------------------------------------------
+
+    def handle(self, request):
+        acceptor = self.world.acceptor
+        if type(request) is Read:
+            return Held(self.state.record, digest=False)
+        if type(request) is Prepare:
+            decision = acceptor.prepare(self.state, request)
+        else:
+            decision = acceptor.sealed(self.state, request, self.seal) or acceptor.accept(self.state, request)
+        self.state = decision.state
+        if self.state.record is not None:
+            self.world.note_accepted(self.slot, self.state.ballot)
+        return decision.reply
+
+    def purge(self):
+        if self.seal:
+            self.floor, record = self.seal, self.state.record
+            if record is None or (record.value is None and self.state.promised <= self.floor):
+                self.state = ReplicaState(max(self.floor, self.state.promised), None, self.floor)
+
+    # -- the primary ---------------------------------------------------------------------------------------------
+
+    def submit(self, change):
+        if change.request is None or self.unprepared.admit(KEY, change, change.request, TOPOLOGY):
+            self.queue.append(Attempt(change))
+            self._begin_next()
+
+    def _begin_next(self):
+        if self.attempt is not None or not self.queue:
+            return
+        attempt = self.attempt = self.queue.popleft()
+        bound = self.unprepared.lower_bound(KEY, attempt.change, TOPOLOGY)
+        self.proposer = RecordingProposer(
+            KEY,
+            attempt.change,
+            majority=QUORUM,
+            tick=self.ballots.tick,
+            prepared=self.prepared,
+            above=bound,
+            floor=self.known_floor,
+        )
+        self.proposer.on_proposal = lambda *proposal: self.world.note_proposal(attempt, *proposal)
+        accept = self._accept_at_once(attempt, bound)
+        self._steps = self.proposer.run() if accept is None else self.proposer.carry_on(accept)
+        self._advance(None)
+
+    def _accept_at_once(self, attempt, bound):
+        """Return the accept of a write that needs no prepare, or None."""
+        change, request, ballot = attempt.change, attempt.change.request, self.ballots.tick()
+        if request is not None and request.created_ms <= unix_ms_of(self.known_floor()):
+            return None
+        if (prepared := self.prepared.take(KEY)) is not None and prepared.ballot > bound:
+            if (accept := straight_accept(KEY, change, prepared, ballot)) is not None:
+                self.world.note_proposal(attempt, prepared.ballot, prepared.base, accept.record)
+                return accept
+            self.prepared.put(KEY, *prepared)
+        # Whether a primary believes that it is alone, and whether it has the key in memory, must not matter to safety.
+        own = self.world.random.choice((None, None, self.state))
+        if not is_unconditional_put(change):
+            return None
+        if request is not None and (bound or not self.unprepared.may_skip_prepare(request, ballot, own)):
+            return None
+        accept = accept_after_promises(KEY, change, ballot, self.ballots.tick())
+        self.world.note_proposal(attempt, ballot, None, accept.record)
+        self.world.counts["skipped prepares"] += request is not None
+        return accept
+
+    def _advance(self, answers):
+        try:
+            step = self._steps.send(answers)
+            while type(step) is Pause:
+                step = self._steps.send([])
+        except StopIteration as stop:
+            if not isinstance(stop.value, Uncertain) and self.attempt.change.request is not None:
+                self.world.respond(self.attempt, stop.value.record)
+            self.world.counts["unknown"] += isinstance(stop.value, Uncertain)
+            self._end()
+            return
+        self.ask, self._answers = step, []
+        self.world.messages += [(self, step, slot) for slot in SLOTS]
+
+    def on_answer(self, ask, slot, answer):
+        if ask is self.ask:
+            self._answers.append((slot, answer))
+            granted = sum(type(one) is ask.request.grant for _, one in self._answers)
+            if granted >= QUORUM or len(self._answers) - granted > len(SLOTS) - QUORUM:
+                self._advance(self._answers)
+
+    def time_out(self):
+        if self.attempt is not None:
+            self.attempt.is_not_applied = self.proposer.sent is None and not self.proposer.may_be_applied
+            self._end()
+
+    def _end(self):
+        self.attempt = self.ask = None
+        self._begin_next()
+
+
+class World:
+    """The nodes, the clients, the network, and the record of what has taken effect."""
+
+    def __init__(self, seed, options):
+        self.random, self.options, self.acceptor = Random(seed), options, Acceptor()
+        self.now_ms = EPOCH_MS + 1_000_000_000
+        self.nodes = [Node(self, slot) for slot in SLOTS]
+        self.now_ms += 2 * CLOCK_OFFSET_MS_MAX
+        self.clients = [Client(name) for name in range(3)]
+        self.writes, self.messages, self.delayed = [], [], []
+        self.counts = Counter()
+        self._contents = {}
+        self._accepted_by = defaultdict(set)
+        self._effective = {}
+        self._refused = set()
+
+    def run(self):
+        """Run the schedule and return how often the interesting cases occurred. Raises Violation."""
+        options, random = self.options, self.random
+        actions = {
+            self._deliver: 10,
+            self._write: 1,
+            self._pause: 1,
+            self._deliver_late: 0.5,
+            self._retry: options.retry,
+            self._write_back: options.write_back,
+            self._purge: options.purge,
+            lambda: random.choice(self.nodes).time_out(): options.timeout,
+            lambda: random.choice(self.nodes).restart(): options.restart,
+        }
+        for action in random.choices(list(actions), list(actions.values()), k=options.steps):
+            action()
+        for request, application in self._effective.items():
+            if request in self._refused or application.attempt.is_not_applied:
+                raise Violation(f"{request} took effect, but was reported as not applied")
+        return self.counts
+
+    # -- what happens --------------------------------------------------------------------------------------------
+
+    def _write(self):
+        kind, value = self.random.choice(self.options.kinds), b"%d000" % (len(self.writes) + 1)
+        if kind == "plain put":
+            self.random.choice(self.nodes).submit(Put(value, ""))
+            return
+        source = self.random.choice(self.nodes)
+        request = self.random.choice(self.clients).issue(source.wall_ms())
+        conditions = {
+            "create": Condition(ConditionKind.IF_ABSENT),
+            "swap": Condition(ConditionKind.IF_VERSION, source.state.origin or 1),
+        }
+        if kind in conditions:
+            change = Put(value, "", conditions[kind], request=request)
+        elif kind in ("put", "delete"):
+            change = Put(value if kind == "put" else None, "", request=request)
+        else:
+            change = Edit(Add() if kind == "incr" else Set(value, tells_old=True), request=request)
+        self.writes.append(change)
+        self._send(change)
+
+    def _retry(self):
+        """Send a recent write again, even if its client has had a response: a proxy may have delayed a copy."""
+        if self.writes:
+            self._send(self.random.choice(self.writes[-4:]))
+
+    def _send(self, change):
+        self.nodes[self.random.choice((0, 0, 1, 2))].submit(change)
+
+    def _pause(self):
+        self.now_ms += self.random.choice(self.options.pauses_ms)
+
+    def _deliver(self):
+        for _ in range(min(2, len(self.messages))):
+            sender, ask, slot = self.messages.pop(self.random.randrange(len(self.messages)))
+            if self.random.random() >= self.options.loss:
+                sender.on_answer(ask, slot, self.nodes[slot].handle(ask.request))
+                continue
+            self.delayed.append((slot, ask.request))
+            if self.random.random() < 0.5:  # Only the response is lost, and the request may arrive once more.
+                self.nodes[slot].handle(ask.request)
+            sender.on_answer(ask, slot, Lost(sent=True))
+
+    def _deliver_late(self):
+        if self.delayed:
+            slot, request = self.delayed.pop(self.random.randrange(len(self.delayed)))
+            self.nodes[slot].handle(request)
+
+    def _write_back(self):
+        source, target = self.random.sample(self.nodes, 2)
+        if source.state.record is not None:
+            target.handle(Accept(KEY, source.state.record, NONE))
+
+    def _purge(self):
+        """Raise the floor if all replicas can be made equal. Each replica may miss the order to purge."""
+        if (record := newest([node.state.record for node in self.nodes])) is None:
+            return
+        for node in self.nodes:
+            node.handle(Accept(KEY, record, NONE))
+        if any(node.state.ballot != record.ballot for node in self.nodes):
+            return
+        self.now_ms += self.random.choice((PURGE_AFTER_MS, 2 * PURGE_AFTER_MS))
+        floor = self.random.choice(self.nodes).ballots.since(PURGE_AFTER_MS)
+        for node in self.nodes:
+            node.ballots.absorb(floor)
+            node.seal = max(node.seal, floor)
+        for node in self.nodes:
+            if self.random.random() < 0.7:
+                node.purge()
+            elif self.random.random() < 0.5:
+                node.restart()
+        self.counts["purges"] += any(node.state.record is None for node in self.nodes)
+
+    # -- the invariants ------------------------------------------------------------------------------------------
+
+    def note_proposal(self, attempt, ballot, base, record):
+        """Record that this ballot contains the writes of `base`, and the attempt too if it made a new record."""
+        contents = () if base is None else self._contents.get(base.ballot, ())
+        if record is not None and attempt.change.request is not None:
+            contents += (Application(attempt, record.origin, base and base.value),)
+        self._contents[ballot] = contents
+
+    def note_accepted(self, slot, ballot):
+        voters = self._accepted_by[ballot]
+        if slot in voters:
+            return
+        voters.add(slot)
+        for application in self._contents[ballot] if len(voters) == QUORUM else ():
+            request = application.attempt.change.request
+            if self._effective.setdefault(request, application) is not application:
+                raise Violation(f"{request} took effect twice")
+
+    def respond(self, attempt, settled):
+        """Check the response that Primary.decided gives for this settled record."""
+        change, request = attempt.change, attempt.change.request
+        outcome = retries.logged_outcome(settled, request, ())
+        self.clients[request.client].unfinished.discard(request.number)
+        if not isinstance(outcome, Written | Edited):
+            self._refused.add(request)
+            self.counts["refusals"] += 1
+            return
+        truth = self._effective.get(request)
+        if truth is None or truth.version != (outcome.version if type(outcome) is Written else outcome.origin):
+            raise Violation(f"{request} got {outcome}, but what took effect is {truth}")
+        if type(outcome) is Edited:
+            expected = b"%d" % (int(truth.replaced or 0) + 1) if type(change.action) is Add else truth.replaced
+            if (outcome.told and outcome.told.value) != expected:
+                raise Violation(f"{request} got {outcome}, but its true result is {expected!r}")
+        self.counts["replays"] += truth.attempt is not attempt
