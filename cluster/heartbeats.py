@@ -91,7 +91,7 @@ class Heartbeats:
             self._recollection.answered(slot, answer, sent_s, boot)
 
     def _note(self, slot: int, protocol: int) -> None:
-        self._roster.protocols[slot] = protocol
+        self._roster.note_protocol(slot, protocol)
         self._roster.told(slot, self._bars_heard[slot] | self._wall_watch.seen(slot))
 
     def _beat(self) -> Heartbeat:

@@ -212,6 +212,8 @@ class Unknown(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=5):
     got: int
     replicas: tuple[str, ...]
     version: int | None
+    is_id_reused: bool = False
+    """True if the write was refused because its request id belongs to a different operation."""
 
 
 class TimedOut(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Protocol
 
 import structlog
@@ -60,6 +60,8 @@ class PeerTransport:
         self.detector = FailureDetector()
         self.identities: dict[int, Identity] = {}
         """Who answered last at each peer's address, by slot, of those that let this node in or were let in."""
+        self.on_new_process: Callable[[int], None] = lambda slot: None
+        """Called with the slot of a peer that has restarted, before any message is exchanged with its new process."""
         self.slot = -1
         self._alive: set[int] = set()
         self._last_accepts: tuple[AcceptMany | None, Raw] = (None, Raw())
@@ -201,5 +203,7 @@ class PeerTransport:
         reason = None if is_changed else self.home.admit(identity.name, identity.zone)
         if reason is not None:
             return reason
+        if slot in self.identities and not identity.is_of(self.identities[slot]):
+            self.on_new_process(slot)
         self.identities[slot] = identity
         return None

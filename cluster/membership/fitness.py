@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from enum import IntFlag
 
-from kvstore.cluster.protocol.messages import LATEST_PROTOCOL, MOVING_PROTOCOL
+from kvstore.cluster.protocol.messages import LATEST_PROTOCOL, MOVING_PROTOCOL, REQUEST_LOG_PROTOCOL
 
 
 class Bar(IntFlag):
@@ -108,6 +108,25 @@ class Roster:
         """What each peer last said of itself, by slot."""
         self.protocols = {own_slot: LATEST_PROTOCOL}
         """The highest that each has said that it speaks, by slot."""
+        self._restarted: set[int] = set()
+        """The peers whose entry in `protocols` describes a process that has ended."""
+
+    def note_restart(self, slot: int) -> None:
+        """Record that a peer has restarted. It may run an older release now, which only its next heartbeat shows."""
+        self._restarted.add(slot)
+
+    def note_protocol(self, slot: int, protocol: int) -> None:
+        """Record the protocol version from a peer's heartbeat."""
+        self.protocols[slot] = protocol
+        self._restarted.discard(slot)
+
+    def speaks(self, slot: int, protocol: int) -> bool:
+        """Return True if the process that runs in this slot now has reported at least this protocol version."""
+        return self.protocols.get(slot, 0) >= protocol and slot not in self._restarted
+
+    def keeps_request_logs(self, slot: int) -> bool:
+        """Return True if the node is known to support request ids. An older release silently drops them."""
+        return self.speaks(slot, REQUEST_LOG_PROTOCOL)
 
     def can_move(self, slot: int) -> bool:
         """Whether the node seems alive, and understands what is said about members that change."""

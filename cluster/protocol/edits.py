@@ -21,6 +21,9 @@ from kvstore.storage.request_log import RequestId
 DIGITS_MAX = 1_000
 """Of a counter: reading a longer number takes time that grows with its square."""
 COUNTER_TYPE = "text/plain; charset=utf-8"
+LOGGED_VALUE_BYTES_MAX = 256
+"""The largest previous value, with its content type, that a getset with a request id returns. The result stays in the
+key's request log, and the log is sent with every later write of the key."""
 _WHOLE = re.compile(rb"\s{0,8}[-+]?[0-9]{1,%d}\s{0,8}" % DIGITS_MAX)
 _NOTHING = Record(NONE, NONE, False, None)
 
@@ -166,6 +169,11 @@ def only_touch(edits: Iterable[Edit]) -> bool:
     return all(type(edit.action) is Touch for edit in edits if edit.writes)
 
 
+def fits_request_log(value: bytes | None, content_type: str) -> bool:
+    """Return True if this value is small enough to be logged as the result of a getset."""
+    return value is None or len(value) + len(content_type) <= LOGGED_VALUE_BYTES_MAX
+
+
 def _refusal(edit: Edit, record: Record) -> Conflict | Unsuitable | None:
     fence, version = edit.fence, _version(record)
     if fence is not None and (seen := highest_seen(record, fence)) > fence.number:
@@ -185,6 +193,8 @@ def _acted(edit: Edit, record: Record, version: int) -> Record | Unsuitable:
         return Record(version, version, False, value, content_type, expires_at_ms, record.fences)
 
     match edit.action:
+        case Set(tells_old=True) if edit.request is not None and not fits_request_log(old, record.content_type):
+            return Unsuitable("too-large", record.origin)
         case Set(None):
             return written(None, "", 0)
         case Set(value, content_type, keeps_ttl):

@@ -80,6 +80,8 @@ class Uncertain(msgspec.Struct, frozen=True, gc=False):
 
     origin: int
     slots: tuple[int, ...]
+    is_id_reused: bool = False
+    """True if the change was never proposed, because the key's log has its request id for a different operation."""
 
 
 Steps = Generator[Ask | Pause, Answers, Chosen | Refuted | Uncertain]
@@ -168,8 +170,8 @@ class Proposer:
             if self.is_uncertain(base):
                 return Uncertain(self.sent or NONE, ())
             told, base = base, self.marked(self.as_of_now(base), ballot)
-            if (step := self._apply_once(base, ballot)) is None:
-                return Uncertain(NONE, ())
+            if isinstance(step := self._apply_once(base, ballot), retries.Status):
+                return Uncertain(NONE, (), is_id_reused=step is retries.Status.REUSED and not self.may_be_applied)
             base, record = step
             is_changed = base is not told or self.may_be_applied
             if is_changed:
@@ -283,14 +285,14 @@ class Proposer:
             return record
         return msgspec.structs.replace(record, origin=self.sent)
 
-    def _apply_once(self, base: Record | None, ballot: int) -> tuple[Record | None, Record | None] | None:
-        """Return the base to settle and the record to propose. Return None if the log may have lost the request."""
+    def _apply_once(self, base: Record | None, ballot: int) -> tuple[Record | None, Record | None] | retries.Status:
+        """Return the base to settle and the record to propose, or the status that forbids to apply the request."""
         if self._request is None:
             return base, self._own_again(base, ballot) or self._apply(base, ballot)
         assert isinstance(self.change, Put | Edit)
         status = retries.look_up(base, self._request, max(self._floor, self._partition_floor()))
-        if status is retries.Status.UNKNOWN:
-            return None
+        if status is retries.Status.UNKNOWN or status is retries.Status.REUSED:
+            return status
         if status is not retries.Status.NEW:
             self.may_be_applied = True
             return base, None

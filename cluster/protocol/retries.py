@@ -4,6 +4,7 @@ The idea is that of RIFL (Lee et al., "Implementing Linearizability at Large Sca
 attempt of a write carries the same RequestId, and all attempts follow the same rule, so a proxy may repeat one too:
 
     the key's log has the id and a result      return that result
+    the log has the id for another operation   refuse the request, and change nothing
     the log may have lost the id               report an unknown outcome, and change nothing
     otherwise                                  apply the write, and add its id and result to the log
 
@@ -13,6 +14,7 @@ the write failed. A put that skips the prepare cannot read the log; coordination
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from enum import Enum
 
 from msgspec import msgpack
@@ -20,6 +22,7 @@ from msgspec.structs import replace
 
 from kvstore.cluster.protocol.changes import Put
 from kvstore.cluster.protocol.edits import Edit, Edited, Unsuitable
+from kvstore.cluster.protocol.quorum import Votes
 from kvstore.cluster.requests import ConditionKind, Conflict, Unknown, Written
 from kvstore.storage.ballot import NONE, unix_ms_of
 from kvstore.storage.record import Record
@@ -44,6 +47,8 @@ class Status(Enum):
 
     NEW = "new"
     UNKNOWN = "unknown"
+    REUSED = "reused"
+    """The log has this id for a different operation."""
 
 
 def request_of(change: object) -> RequestId | None:
@@ -60,7 +65,9 @@ def look_up(base: Record | None, request: RequestId, floor: int = NONE) -> int |
         logged = entry.id
         if logged.client == request.client:
             if logged.number == request.number:
-                return entry.result if entry.result is not None and logged == request else Status.UNKNOWN
+                if logged != request:
+                    return Status.REUSED
+                return Status.UNKNOWN if entry.result is None else entry.result
             if logged.finished_below > request.number:
                 status = Status.UNKNOWN
     return Status.UNKNOWN if is_forgotten(log, request) else status
@@ -114,6 +121,11 @@ def unprepared(request: RequestId, record: Record) -> Record:
 def in_doubt(outcome: object, needed: int) -> object:
     """Return the outcome of a second attempt, which proves nothing about the first unless it is a result."""
     return outcome if isinstance(outcome, Result | Unknown) else Unknown(needed, 0, (), None)
+
+
+def votes_of_log_keepers(votes: Votes, keeps_logs: Callable[[int], bool]) -> Votes:
+    """Count only replicas that keep request logs. A quorum with an older release could miss an applied request."""
+    return lambda slots: votes([slot for slot in slots if keeps_logs(slot)])
 
 
 def _appended(log: RequestLog | None, request: RequestId, result: int | bytes) -> RequestLog:

@@ -24,6 +24,7 @@ from multidict import CIMultiDictProxy
 from kvstore.cluster import requests
 from kvstore.errors import KvstoreError, Outcome
 from kvstore.http.backend import ClusterView
+from kvstore.idempotency.fingerprints import VERSION
 from kvstore.sessions import version_lost
 from kvstore.storage.ballot import version_text
 from kvstore.told import refusal_of
@@ -246,6 +247,21 @@ def overloaded(detail: str, retry_after_s: float = 1.0) -> Problem:
     return Problem("overloaded", detail, headers=header, retry_after_s=retry_after_s)
 
 
+def reused() -> Problem:
+    """Return the refusal of an idempotency key that an earlier, different request has used."""
+    detail = "This Idempotency-Key came with another request, and nothing was done. Give each request one of its own."
+    return Problem("idempotency-key-reused", detail, fingerprint_version=VERSION)
+
+
+def in_doubt(refusal: KvstoreError, *, is_unknown: bool = True) -> Problem:
+    """Add to a refusal that it says nothing about an earlier attempt of the same request."""
+    problem = Problem.of(refusal)
+    problem.detail += " An earlier request with this Idempotency-Key may have been applied."
+    if is_unknown:
+        problem.applied = "unknown"
+    return problem
+
+
 # -- receipts ----------------------------------------------------------------------------------------------------------
 # KV-Receipt: what an answer says about itself, as an RFC 9651 dictionary.
 #
@@ -326,6 +342,8 @@ def problem_of(
         case requests.TimedOut(needed=needed, got=got):
             detail = f"{got} of {_replicas(needed)} answered in time. Reading again is safe."
             return Problem("timeout", detail, outcome="none", needed=needed, got=got)
+        case requests.Unknown(is_id_reused=True):
+            return reused()
         case requests.Unknown(needed=needed, got=got, version=version):
             detail = f"{got} of {_replicas(needed)} acknowledged the write. {unknown}"
             told: dict[str, Any] = {}

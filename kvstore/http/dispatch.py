@@ -43,6 +43,8 @@ from kvstore.http.answers import (
     StraightHead,
     amid_changes,
     http_date,
+    in_doubt,
+    overloaded,
     receipt_of_refusal,
     render,
 )
@@ -51,7 +53,7 @@ from kvstore.http.backend import Backend, ClusterView
 from kvstore.http.bodies import Bodies
 from kvstore.http.conditions import IDEMPOTENCY_KEY
 from kvstore.http.guard import Guard, in_origin_form, problem_of_noise, request_line
-from kvstore.http.overload import NODE, VITAL, Overload, TooMuch
+from kvstore.http.overload import DETAIL, NODE, VITAL, Overload, TooMuch
 from kvstore.http.parameters import Choice, Parameters, timeout_named
 from kvstore.http.value_budget import ValueBudget, release_when_sent
 from kvstore.logs import escape_key
@@ -332,7 +334,10 @@ class Dispatcher:
         head = visit.head
         path, _, query = head.raw_path.partition("?")
         receipt = receipt_of_refusal(self._view, "") if path.startswith(RECEIPTED) else ""
-        answer = refusal.answer(head.method, receipt, visit.request_id)
+        if visit.may_be_unannounced_retry:
+            answer = visit.failed(overloaded(DETAIL, max(1.0, refusal.wait_s)))
+        else:
+            answer = refusal.answer(head.method, receipt, visit.request_id)
         hold_s = self._overload.holding.refused(visit.started_s)
         if hold_s and query:
             hold_s = min(hold_s, HELD_SHARE * timeout_named(query))
@@ -611,11 +616,26 @@ class Visit:
 
         self.service.tasks.spawn(answer(), "answer a request")
 
+    @property
+    def _has_request_id(self) -> bool:
+        return self.head.headers.get(IDEMPOTENCY_KEY, "").lstrip('"').startswith(request_ids.PREFIX)
+
+    @property
+    def may_be_unannounced_retry(self) -> bool:
+        """True for a write with a request id whose sender has not promised to keep track of earlier attempts.
+
+        A client library makes that promise with `idempotency=logged`. Any other caller has the id from a write with an
+        unknown outcome, so a refusal that does not come from the key's request log must not say "not applied".
+        """
+        if not self._has_request_id or self.head.method in ("GET", "HEAD", "OPTIONS"):
+            return False
+        return f"idempotency={request_ids.LOGGED}" not in self.head.raw_path.partition("?")[2].split("&")
+
     def may_replay(self, fault: Exception) -> TypeGuard[KvstoreError]:
         """Return whether the fault is a refusal that an idempotency record could overrule."""
         if self.is_replay_only or self.route is None or self.route.replay is None:
             return False
-        if self.head.headers.get(IDEMPOTENCY_KEY, "").startswith(request_ids.PREFIX):
+        if self._has_request_id:
             return False  # Its result is in the key's request log, which only a proposal can read reliably.
         is_refusal = isinstance(fault, KvstoreError) and not isinstance(fault, WrongToken)
         return is_refusal and IDEMPOTENCY_KEY in self.head.headers and self.head.method not in ("GET", "HEAD")
@@ -661,6 +681,9 @@ class Visit:
             problem = Problem("bad-request", "The request's body can't be read.", close=True)
         else:
             problem = _fault(head, self.request_id)
+        is_final = self.has_record or problem.applied == "unknown" or problem.code == "idempotency-key-reused"
+        if not is_final and self.may_be_unannounced_retry:
+            problem = in_doubt(problem)
         if self.route is not None and not self.level and head.raw_path.startswith(RECEIPTED):
             self.level = self.route.parameters.level_of(self.query)
         return self._dispatcher.render(problem, head.method, head.raw_path, self.request_id, self.level)

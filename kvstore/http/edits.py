@@ -7,6 +7,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from itertools import chain
+from math import inf
+from time import monotonic
 from typing import Any
 
 from msgspec import Raw
@@ -15,8 +17,9 @@ from msgspec.structs import replace
 from kvstore import checks
 from kvstore.checks import bad
 from kvstore.cluster.levels import Level
-from kvstore.cluster.protocol.edits import Add, Append, Edit, Edited, Failed, Get, Set, Touch
-from kvstore.cluster.requests import BadFence, Condition, Conflict, Found, NoRoom, ReadRequest, Unavailable
+from kvstore.cluster.protocol.edits import Add, Append, Edit, Edited, Failed, Get, Set, Touch, fits_request_log
+from kvstore.cluster.protocol.retries import KEPT_MS
+from kvstore.cluster.requests import BadFence, Condition, Conflict, Found, NoRoom, ReadRequest, Unavailable, Unknown
 from kvstore.cluster.transactions.outcomes import (
     Ended,
     NameReused,
@@ -33,6 +36,7 @@ from kvstore.http.dispatch import Visit
 from kvstore.idempotency.fingerprints import Fingerprints
 from kvstore.paths import value_members
 from kvstore.storage.ballot import version_text
+from kvstore.storage.request_log import RequestId
 from kvstore.told import refusal_of_edit, rfc3339, verb_of
 
 Members = dict[str, Any]
@@ -86,21 +90,52 @@ async def write(visit: Visit, action: Set | Add | Append | Touch) -> Answer:
     key, headers, choice = visit.name, visit.head.headers, visit.choice
     condition, narrower = write_condition(headers, choice.level)
     edit = Edit(action, condition, None, fence_of(headers, choice.level, is_read=False), choice.ttl_ms)
-    request = None
-    if narrower is None and not (isinstance(action, Set) and action.tells_old):  # A log has no room for an old value.
-        operand = action.by.encode() if isinstance(action, Add) else getattr(action, "value", None)
-        request = repeats.request_id_of(visit, _OPERATIONS[type(action)], operand)
+    request = _request_id_of(visit, action) if narrower is None else None
     fingerprints = None if request else verdicts.fingerprints_of_write(visit, key, edit, narrower)
     if not ((fingerprints or request) and isinstance(action, Set)):
         checks.require_strong("change that depends on the value", choice.level, "written")
     if narrower is not None and not visit.is_replay_only:
         condition = await _narrowed(visit, narrower)
     edit = replace(edit, condition=condition, turn=turn_of(headers) or 0, request=request)
-    (result,), ended = await transact(visit, [(key, edit)], fingerprints)
+    try:
+        (result,), ended = await transact(visit, [(key, edit)], fingerprints)
+    except Problem as refusal:
+        if not (request and _is_getset(action) and visit.has_record and refusal.code == "too-large"):
+            raise
+        (result,), ended = await _getset_as_transaction(visit, edit, request)
     told = members_of(key, edit, result)
     told |= {"consistency": Level.STRONG, "acks": len(ended.replicas), "replicas": visit.service.view.topology.n}
     etag = "" if action == Set(None) else f'ETag: "{told["version"]}"\r\n'
     return json_answer(told, headers=etag + header_lines(visit, ended))
+
+
+def _is_getset(action: object) -> bool:
+    return isinstance(action, Set) and action.tells_old
+
+
+def _request_id_of(visit: Visit, action: Set | Add | Append | Touch) -> RequestId | None:
+    """Return the request id of the write, or None if it has none or must run as a transaction."""
+    if isinstance(action, Set) and action.tells_old:
+        # A large value usually replaces a large one. Every attempt has the same body, so all choose the same path.
+        is_small = fits_request_log(action.value, action.content_type)
+        return repeats.request_id_of(visit, b"getset", action.value) if is_small else None
+    operand = action.by.encode() if isinstance(action, Add) else getattr(action, "value", None)
+    return repeats.request_id_of(visit, _OPERATIONS[type(action)], operand)
+
+
+async def _getset_as_transaction(visit: Visit, edit: Edit, request: RequestId) -> tuple[list[Edited], Ended]:
+    """Run a getset that was refused because the previous value does not fit the key's request log.
+
+    That refusal is logged, so every attempt of the request ends up here. The transaction's idempotency record then
+    ensures that only one of them is applied, and stores the previous value outside the key's record.
+    """
+    visit.has_record = False
+    if visit.service.wall_ms() - request.created_ms > KEPT_MS:  # The log can outlive the idempotency record.
+        raise problem_of(Unknown(visit.choice.writes_needed, 0, (), None), "written")
+    left_s = visit.choice.timeout_s - (monotonic() - visit.started_s)
+    edit = replace(edit, request=None)
+    fingerprints = verdicts.fingerprints_of_write(visit, visit.name, edit, None)
+    return await transact(visit, [(visit.name, edit)], fingerprints, timeout_s=left_s)
 
 
 async def _narrowed(visit: Visit, asked: Preconditions) -> Condition:
@@ -118,6 +153,7 @@ async def transact(
     edits: Sequence[tuple[bytes, Edit]],
     fingerprints: Fingerprints | None,
     places: Sequence[Members] = ({},),
+    timeout_s: float = inf,
 ) -> tuple[list[Edited], Ended]:
     """The result of each edit. places: what a refusal says of where each stands. Raises Problem."""
     sessions.join(visit)
@@ -130,7 +166,7 @@ async def transact(
         outcome = await verdicts.read(visit, min(key for key, _ in edits))
     else:
         too_large, left_s = await visit.service.budget.reserve_transaction(visit, edits, once)
-        request = TransactionRequest(edits, choice.writes_needed, left_s, once, refusal=too_large)
+        request = TransactionRequest(edits, choice.writes_needed, min(left_s, timeout_s), once, refusal=too_large)
         visit.keys = chain((key for key, _ in edits), request.registers)
         outcome = await visit.service.backend.transact(request)
     if isinstance(outcome, NameReused):

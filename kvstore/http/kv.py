@@ -224,6 +224,7 @@ class KeyValue:
         level, view = wanted.level, self._view
         if not isinstance(outcome, Written):
             problem = key_problem(view, wanted, outcome)
+            visit.has_record = wanted.request is not None and isinstance(outcome, Conflict)
             if isinstance(outcome, Overloaded) and not wanted.condition.kind:
                 self._service.overload.hot_keys.told(wanted.key, outcome.retry_after_s, wanted.timeout_s)
             if isinstance(outcome, Conflict) and outcome.turn:

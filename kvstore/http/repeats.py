@@ -27,14 +27,14 @@ from kvstore.cluster.protocol.room import REGISTER
 from kvstore.cluster.transactions.outcomes import Once
 from kvstore.errors import KvstoreError
 from kvstore.http.access import secret_in
-from kvstore.http.answers import REPLAYED, Answer, Problem, problem_of
+from kvstore.http.answers import REPLAYED, Answer, Problem, problem_of, reused
 from kvstore.http.backend import MemberState, outcome_of
 from kvstore.http.conditions import IDEMPOTENCY_KEY, IF_ABSENT
 from kvstore.http.dispatch import Visit
 from kvstore.http.replays import Serve, read_record
 from kvstore.idempotency import legacy
-from kvstore.idempotency.fingerprints import VERSION, Fingerprints, Match, of_http_request
-from kvstore.paths import BATCH, LISTING, RANDOM_KEY
+from kvstore.idempotency.fingerprints import Fingerprints, Match, of_http_request
+from kvstore.paths import BATCH, GETSET, LISTING, RANDOM_KEY
 from kvstore.storage.request_log import RequestId
 
 ASK_AGAIN = "It may be applied, now or later: send the same again, with the same Idempotency-Key, to find out."
@@ -58,7 +58,10 @@ def once_of(visit: Visit, request: Fingerprints = _NO_FINGERPRINTS) -> Once:
         raise bad(IDEMPOTENCY_KEY, "give one, of 1 to 255 ASCII characters, such as a UUID")
     is_unique = visit.choice.idempotency == "auto" or key.startswith(RANDOM_KEY)
     # By the token as it is sent, not by its name: nodes that don't ask for tokens yet must come to the same.
-    name = msgpack.encode((key, secret_in(visit.head.headers.get("Authorization", ""))))
+    secret = secret_in(visit.head.headers.get("Authorization", ""))
+    if visit.head.raw_path.startswith(GETSET) and request_ids.parse(key, 0) is not None:
+        secret = ""  # A request id does not depend on the token, so its retry may come with a renewed one.
+    name = msgpack.encode((key, secret))
     return Once(name, request.legacy, is_unique, request.versioned)
 
 
@@ -83,12 +86,6 @@ def refuse_weak_auto(visit: Visit) -> None:
     """To be remembered takes a majority, which nobody has asked for there. Raises BadRequest."""
     if visit.choice.idempotency in ("auto", request_ids.LOGGED) and visit.choice.level is not Level.STRONG:
         raise bad("idempotency", "only strong writes are remembered; send it without")
-
-
-def reused() -> Problem:
-    """Of a key that came with another request before."""
-    detail = "This Idempotency-Key came with another request, and nothing was done. Give each request one of its own."
-    return Problem("idempotency-key-reused", detail, fingerprint_version=VERSION)
 
 
 def _still_running() -> Problem:

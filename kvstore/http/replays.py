@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable
 from kvstore.cluster.levels import Level
 from kvstore.cluster.requests import Found, ReadRequest
 from kvstore.errors import KvstoreError
-from kvstore.http.answers import Answer, Problem
+from kvstore.http.answers import Answer, in_doubt
 from kvstore.http.backend import outcome_of
 from kvstore.http.dispatch import Visit
 
@@ -24,7 +24,6 @@ _DELIVERY_OPTIONS = ("consistency", "r", "w")
 _BUSY = frozenset({"quorum-unavailable", "overloaded"})
 _TEMPORARY = _BUSY | {"disk-full", "not-yet-supported"}
 _LASTING = frozenset({"too-large", "needs-strong", "quorum-too-small", "quorum-too-large", "bad-fence", "fenced"})
-_MAY_BE_APPLIED = " An earlier request with this Idempotency-Key may have been applied."
 
 Serve = Callable[[Visit], Awaitable[Answer]]
 
@@ -64,13 +63,13 @@ def replaying(serve: Serve) -> Callable[[Visit, KvstoreError], Awaitable[Answer]
         except Unreadable:
             if is_automatic and not visit.has_record:
                 raise refusal from None
-            raise _in_doubt(refusal, is_unknown=visit.has_record or refusal.code not in _TEMPORARY) from None
+            raise in_doubt(refusal, is_unknown=visit.has_record or refusal.code not in _TEMPORARY) from None
         except KvstoreError as error:
             if visit.is_compared:
                 raise
-            raise (_in_doubt(refusal) if visit.has_record else refusal) from error
+            raise (in_doubt(refusal) if visit.has_record else refusal) from error
         if lacks_replicas:
-            raise _in_doubt(refusal)
+            raise in_doubt(refusal)
         return answer
 
     return replay
@@ -91,12 +90,3 @@ async def read_record(visit: Visit, register: bytes) -> Found:
 
 def _refuses_key(refusal: KvstoreError) -> bool:
     return refusal.code == "bad-parameter" and refusal.fields.get("parameter") == "idempotency"
-
-
-def _in_doubt(refusal: KvstoreError, *, is_unknown: bool = True) -> Problem:
-    """Add to a refusal that it says nothing about the first attempt."""
-    problem = Problem.of(refusal)
-    problem.detail += _MAY_BE_APPLIED
-    if is_unknown:
-        problem.applied = "unknown"
-    return problem

@@ -9,7 +9,7 @@ from kvstore.cluster.protocol.edits import Edit
 from kvstore.cluster.protocol.intents import Applied, decision_of
 from kvstore.cluster.transactions.outcomes import Ended, NameReused
 from kvstore.http import repeats
-from kvstore.http.answers import Problem
+from kvstore.http.answers import Problem, reused
 from kvstore.http.conditions import Preconditions
 from kvstore.http.dispatch import Visit
 from kvstore.http.replays import NoRecord, read_record
@@ -58,4 +58,4 @@ def replay(visit: Visit, found: NameReused, request: Fingerprints, edit_count: i
     if match is Match.UNSURE and isinstance(answer, Applied) and len(answer.results) == edit_count:
         error = cannot_compare()
         raise Problem(error.code, error.detail, outcome="unknown")
-    raise repeats.reused()
+    raise reused()

@@ -155,6 +155,7 @@ class Node:
             enter=self._enter,
             recorder=self._recorder,
         )
+        self._transport.on_new_process = self._cluster.roster.note_restart
         self.admin = self._cluster.admin
         self._commits.start()
         await self._cluster.load()

@@ -56,10 +56,50 @@ def test_a_refused_write_stays_refused_when_its_condition_becomes_true(cluster3:
 def test_an_id_from_the_future_or_for_another_value_changes_nothing(cluster3: ClusterHarness) -> None:
     key = new_id(cluster3)
     assert send(cluster3, "n1", "PUT kv/once", key, b"first").status == 200
-    assert send(cluster3, "n1", "PUT kv/once", key, b"other").status == 504
+    assert send(cluster3, "n1", "PUT kv/once", key, b"other").json()["code"] == "idempotency-key-reused"
     assert send(cluster3, "n1", "PUT kv/once", new_id(cluster3, ahead_ms=3_600_000), b"future").status == 503
     with kvstore.connect(cluster3.endpoints) as client:
         assert client.get("once").text == "first"
+
+
+@pytest.mark.parametrize(
+    ("old", "new"), [("small", "new"), ("large" * 1_000, "new"), ("small", "large" * 1_000)], ids=len
+)
+def test_a_getset_is_applied_once_and_its_retries_get_the_previous_value(
+    cluster3: ClusterHarness, old: str, new: str
+) -> None:
+    with kvstore.connect(cluster3.endpoints) as client:
+        client.put("swapped", old)
+        key = new_id(cluster3)
+        first = send(cluster3, "n1", "POST getset/swapped", key, new.encode())
+        assert first.json()["old"]["value"] == old
+        assert client.getset("swapped", "later").text == new
+        for node in cluster3.names:
+            retry = send(cluster3, node, "POST getset/swapped", key, new.encode())
+            assert retry.json() == first.json()
+            ran_as_transaction = "idempotent-replayed" in retry.headers
+            assert ran_as_transaction == ((old, new) != ("small", "new"))
+        assert client.get("swapped").text == "later"
+
+
+def test_only_the_request_log_can_tell_a_retry_that_it_was_not_applied(tmp_path: Path) -> None:
+    def refusal(line: str, key: str, body: bytes | None, **headers: str) -> tuple[int, str]:
+        answer = send(cluster, "n1", line, key, body, **headers)
+        return answer.status, answer.json()["outcome"]
+
+    with ClusterHarness(tmp_path) as cluster, kvstore.connect([cluster.url("n1")], timeout=0.5) as client:
+        key = new_id(cluster)
+        assert send(cluster, "n1", "PUT kv/k", key, b"text").status == 200
+        assert refusal("PUT kv/k", new_id(cluster), b"v", **CREATE) == (412, "not-applied")
+        assert refusal("POST incr/k", new_id(cluster), None)[1] == "not-applied"
+        assert refusal("PUT kv/k?w=9", key, b"text") == (400, "unknown")
+        cluster.kill("n2", "n3")
+        wait_until(lambda: refusal("PUT kv/k?timeout=100ms", key, b"text") == (503, "unknown"), "a refusal")
+        # A client library says `logged`, and knows by itself whether an earlier attempt may have been applied.
+        assert refusal("PUT kv/k?timeout=100ms&idempotency=logged", key, b"text") == (503, "not-applied")
+        with pytest.raises(kvstore.OutcomeUnknown) as raised:
+            client.put("k", "text", idempotency_key=key)
+        assert raised.value.idempotency_key == key
 
 
 def test_results_survive_a_crash_of_all_nodes(tmp_path: Path) -> None:

@@ -38,6 +38,7 @@ from kvstore.cluster.protocol.messages import (
     Respond,
     Unfit,
 )
+from kvstore.cluster.protocol.retries import request_of
 from kvstore.cluster.protocol.room import change_needs_room
 from kvstore.cluster.requests import Overloaded, Unavailable, Unknown, Written
 from kvstore.cluster.tasks import safely
@@ -68,6 +69,9 @@ class Forwarding(Watched):
         changes = cast("list[tuple[bytes, Put]]", [batch.changes[place] for place in self._waiting.values()])
         request: Forward | ForwardMany
         if len(changes) == 1:
+            if request_of(changes[0][1]) is not None and not context.roster.keeps_request_logs(primary):
+                self._go_on(batch)  # An older release would apply the write without logging its id.
+                return
             request = Forward(*changes[0], batch.needed, budget_ms, batch.passes)
         else:  # only puts come in batches
             request = ForwardMany(changes, batch.needed, budget_ms)

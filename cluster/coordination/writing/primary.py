@@ -288,6 +288,9 @@ class Primary:
         queue = self.queues[key]
         if begun is None and queue is not None:
             queue.behind = len(queue.waiting)
+        votes = topology.votes_of(key)
+        if retries.request_of(change) is not None:
+            votes = retries.votes_of_log_keepers(votes, self.context.roster.keeps_request_logs)
         proposer = Proposer(
             key,
             change,
@@ -296,14 +299,14 @@ class Primary:
             prepared=self.prepared,
             now_ms=self.context.ballots.now_ms,
             clock_offset_max_ms=self._clock_offset_max_ms,
-            votes=topology.votes_of(key),
+            votes=votes,
             above=self.unprepared.lower_bound(key, change, topology),
             floor=partial(self._floor_of, key),
         )
         steps = proposer.run() if begun is None else proposer.carry_on(begun)
         decided, undecided = partial(self.decided, write, topology), partial(self._undecided, write, proposer)
         slots = topology.replicas_of(key)
-        Drive(self.context, key, steps, slots, batch.deadline_s, decided, undecided, topology).start()
+        Drive(self.context, key, steps, slots, batch.deadline_s, decided, undecided, topology, votes).start()
 
     def decided(self, write: Write, topology: Topology, end: Chosen | Refuted | Uncertain) -> None:
         """What became of it."""
@@ -311,7 +314,7 @@ class Primary:
         key, change = batch.changes[place]
         names = topology.names(end.slots)
         if isinstance(end, Uncertain):
-            self.end(write, Unknown(batch.needed, len(names), names, end.origin or None))
+            self.end(write, Unknown(batch.needed, len(names), names, end.origin or None, end.is_id_reused))
             return
         self._refuse_behind(key, end.record, names)
         self.lines.settled(key, change, end.record, is_new=isinstance(end, Chosen))

@@ -59,9 +59,8 @@ def request_of(step: Step, terms: Terms, *, may_repeat: bool = False) -> Request
     # Over one version it is made once at most, however often it is sent: that version is gone for good then.
     may_repeat = may_repeat or (isinstance(step.if_match, str) and step.if_match != "*")
     ttl_s = None if isinstance(step, Delete) else step.ttl
-    may_have_id = not isinstance(step, GetSet)
     return Request(
-        method, path, query, headers, body, may_repeat, ttl_s=ttl_s, unknown_if=ConditionFailed, may_have_id=may_have_id
+        method, path, query, headers, body, may_repeat, ttl_s=ttl_s, unknown_if=ConditionFailed, may_have_id=True
     )
 
 

@@ -1,0 +1,50 @@
+"""A peer that has restarted may run an older release, which would apply a write without logging its request id."""
+
+from __future__ import annotations
+
+from random import Random
+from types import SimpleNamespace
+
+import pytest
+
+from kvstore.cluster.ballot_clock import BallotClock
+from kvstore.cluster.clock import SystemClock
+from kvstore.cluster.coordination.drive import Context
+from kvstore.cluster.coordination.writing.batch import batch_of_one
+from kvstore.cluster.coordination.writing.forwarding import Forwarding
+from kvstore.cluster.membership.fitness import Fitness, Roster
+from kvstore.cluster.protocol.changes import Put
+from kvstore.cluster.protocol.messages import PRECEDENCE_PROTOCOL, REQUEST_LOG_PROTOCOL
+from kvstore.cluster.protocol.retries import votes_of_log_keepers
+from kvstore.storage.request_log import RequestId
+
+PEER = 1
+
+
+def roster_after_restart(reported: int | None) -> Roster:
+    """Return the roster of node 0. All peers were current, and then one has restarted and reported this version."""
+    roster = Roster(lambda _: True, 0, Fitness())
+    for slot in (PEER, 2):
+        roster.note_protocol(slot, REQUEST_LOG_PROTOCOL)
+    roster.note_restart(PEER)
+    if reported is not None:
+        roster.note_protocol(PEER, reported)
+    return roster
+
+
+@pytest.mark.parametrize("reported", [None, PRECEDENCE_PROTOCOL, REQUEST_LOG_PROTOCOL])
+@pytest.mark.parametrize("request_id", [None, RequestId(1, 0, 1, 0)])
+async def test_a_request_id_is_forwarded_only_to_a_process_that_has_reported_support(reported, request_id) -> None:
+    clock, sent_to, passed_over = SystemClock(), [], []
+    transport = SimpleNamespace(send=lambda slot, *_: sent_to.append(slot))
+    ballots = BallotClock(clock, 0, 0, lambda _, done: done())
+    context = Context(transport, ballots, clock, Random(0), roster_after_restart(reported))
+    batch = batch_of_one(b"k", Put(b"v", "", request=request_id), 2, clock.monotonic_s() + 60, lambda _: None)
+    Forwarding(context, batch, (0,), lambda batch, places, slots: passed_over.extend(slots)).send(PEER, ())
+    is_safe = request_id is None or reported == REQUEST_LOG_PROTOCOL
+    assert (sent_to, passed_over) == (([PEER], []) if is_safe else ([], [PEER]))
+
+
+@pytest.mark.parametrize(("reported", "counted"), [(None, 1), (PRECEDENCE_PROTOCOL, 1), (REQUEST_LOG_PROTOCOL, 2)])
+def test_only_replicas_that_keep_request_logs_count_for_a_retry(reported, counted) -> None:
+    assert votes_of_log_keepers(len, roster_after_restart(reported).keeps_request_logs)((0, PEER)) == counted
