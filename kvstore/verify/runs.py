@@ -236,6 +236,7 @@ class Load:
             TIMEOUT_S,
             None if self._members.nodes is None else copies,
             credentials=self.plan.credentials,
+            idempotent=self._members.nodes is not None and number % 3 != 1,  # Two of three use the client's defaults.
         )
 
 

@@ -1,7 +1,8 @@
 """Changes that the nodes work out, and that must not be done twice.
 
 incr      counters with a limit; each increment is told a sum of its own
-repeat    one request under one idempotency key, to several nodes at once and again later
+repeat    one request under one idempotency key, to several nodes at once and again later; some of the keys are
+          request ids
 """
 
 from __future__ import annotations
@@ -13,8 +14,10 @@ from functools import partial
 from typing import Any
 
 from kvstore.client.asynchronous import AsyncClient
+from kvstore.client.over_http.nodes import Request
 from kvstore.client.values import Append, Incr, Value, Written
-from kvstore.errors import OutcomeUnknown
+from kvstore.errors import KvstoreError, OutcomeUnknown
+from kvstore.paths import LIVE
 from kvstore.verify.history import Kind
 from kvstore.verify.workloads.keys import count, seen, version_of
 from kvstore.verify.workloads.worker import Rotating, Told, Worker
@@ -23,6 +26,12 @@ LOOKS = 0.1
 BY_MAX = 5
 SUM_MAX = 450
 """Reached shortly before the next counter's turn."""
+BURSTS, BURST_CALLS = 0.1, 4
+"""The share of steps that make several increments at once, which the client sends in a shared request."""
+WITH_ID, WITH_ID_S = 0.5, 10.0
+"""The share of single-key requests whose key is a request id, and for how long those are repeated. A busy key keeps a
+request in its log for twice as long."""
+CLOCK_TIMEOUT_S = 0.5
 AGAIN = 0.5
 """The share of steps that repeat an earlier request."""
 REMEMBERED, REMEMBERED_S = 20, 300.0
@@ -30,16 +39,23 @@ REMEMBERED, REMEMBERED_S = 20, 300.0
 
 
 class Increments(Rotating):
-    """Without idempotency keys: each is one round."""
+    """Increments of one round each, alone or in shared requests. The checker finds any that is applied twice."""
 
     name = "incr"
 
     async def step(self, worker: Worker) -> None:
         """Counts, or looks where the counter stands."""
-        key, by = self.next_key(), worker.dice.randint(1, BY_MAX)
-        if worker.dice.random() < LOOKS:
+        key, chance = self.next_key(), worker.dice.random()
+        if chance < LOOKS:
             await self.look(worker, key)
-            return
+        elif chance < LOOKS + BURSTS:
+            keys = [key, *(self.next_key() for _ in range(BURST_CALLS - 1))]
+            await asyncio.gather(*(self._increment(worker.twin(), one) for one in keys))
+        else:
+            await self._increment(worker, key)
+
+    async def _increment(self, worker: Worker, key: str) -> None:
+        by = worker.dice.randint(1, BY_MAX)
         request = partial(worker.client.incr, key, by, max=SUM_MAX)
         await worker.call(Kind.INCREMENT, key, request, lambda total: {"sum": total}, value=by, max=SUM_MAX)
 
@@ -67,7 +83,7 @@ class Repeats(Rotating):
         """A new request, or one of before."""
         now_s, dice = asyncio.get_running_loop().time(), worker.dice
         before = worker.memory.get("sent", [])[-REMEMBERED:]
-        sent = worker.memory["sent"] = [one for one in before if now_s - one[0] < REMEMBERED_S]
+        sent = worker.memory["sent"] = [one for one in before if now_s < one[0]]
         if sent and dice.random() < AGAIN:
             _, request = dice.choice(sent)
             await self._try(worker, request, dice.choice(list(self._members.clients)))
@@ -83,8 +99,10 @@ class Repeats(Rotating):
             partial(AsyncClient.getset, key=other, value="1"),
             partial(AsyncClient.put, key=other, value="0", consistency="strong"),
         ]
-        request = _Request(key, f"{key}/{name}", dice.choice(adding + others))
-        sent.append((now_s, request))
+        send = dice.choice(adding + others)
+        request_id = await self._new_request_id(worker) if send is not adding[1] and dice.random() < WITH_ID else None
+        request = _Request(key, request_id or f"{key}/{name}", send)
+        sent.append((now_s + (WITH_ID_S if request_id else REMEMBERED_S), request))
         if request.send in adding:
             await worker.call(Kind.ADD, key, partial(self._add, worker, request), value=name)
         else:
@@ -96,6 +114,18 @@ class Repeats(Rotating):
         return await worker.call(
             Kind.READ_ALL, key, request, lambda found: {"value": [] if found is None else found.text.split()}
         )
+
+    async def _new_request_id(self, worker: Worker) -> str | None:
+        """Make a request id from a node's clock. Return None if the node does not respond or does not support ids."""
+        if (nodes := self._members.nodes) is None:
+            return None
+        endpoint = worker.dice.choice(nodes.endpoints)
+        try:
+            await nodes.ask(Request("GET", LIVE, only=endpoint, is_timed=False), CLOCK_TIMEOUT_S)
+        except KvstoreError:
+            return None
+        issued = nodes.ids.issue(endpoint)
+        return None if issued is None else issued.key
 
     async def _add(self, worker: Worker, request: _Request) -> None:
         if not await self._at_once(worker, request):

@@ -1,8 +1,9 @@
 """A worker: one client of the cluster that does one call at a time and writes down what became of it.
 
 Most workers keep to one node each, so that a node that shows old things is found out and a node that is away is
-felt; the others fail over as applications do. The client tries again only what surely was not applied, so what it
-raises says all that is known:
+felt; the others fail over as applications do. Some workers use the client's defaults, so their writes have request
+ids and are retried after a lost response. The rest retry only what was surely not applied. In both cases the error
+that the client raises says all that is known:
 
     KvstoreError                            recorded as
     ConditionFailed, LockHeld, LockLost     conflict, if a node itself said that nothing was applied
@@ -89,16 +90,17 @@ class Worker:
         weak_copies: int | None = 1,
         *,
         credentials: Credentials = NOBODY,
+        idempotent: bool = False,
     ) -> None:
         """endpoints: whom to ask, in this order; node: the name of the only one, None where there are several.
 
         weak_copies: on so many disks is what is written at a level other than strong, and must not be lost. None
-        leaves that to the store.
+        leaves that to the store. idempotent: whether strong writes get idempotency keys, as they do by default.
         """
         self._journal, self._workload = journal, workload
         self.node, self.dice, self._weak_copies = node, dice, weak_copies
         self.process = next(journal.numbers)
-        self.store = store_at(endpoints, credentials, timeout_s=timeout_s, idempotent=False)
+        self.store = store_at(endpoints, credentials, timeout_s=timeout_s, idempotent=idempotent)
         self.client = AsyncClient(self.store)
         self.endpoints = endpoints
         self.was_in_vain = False
