@@ -6,8 +6,8 @@ import json
 import os
 import subprocess
 import sys
-from collections.abc import Iterator
-from contextlib import closing
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import cast
 
@@ -21,7 +21,7 @@ from tests.cluster.forked import Forked
 from tests.cluster.harness import ClusterHarness, clean_environment, wait_until
 from tests.cluster.steady_load import TIMEOUT_S, SteadyLoad
 
-RELEASE = "4faefa2"
+RELEASE, BEFORE_REQUEST_IDS = "4faefa2", "4ccdb3c"
 REPOSITORY = Path(__file__).parents[2]
 
 
@@ -128,6 +128,42 @@ def test_the_release_is_upgraded_and_taken_back_until_members_change(cluster: Mi
     cluster.restart("n3")
     assert read_every_kind(cluster, "n3") == before
     load.assert_nothing_is_lost()
+
+
+@pytest.mark.timeout(300)
+def test_old_and_new_clients_see_no_error_during_an_upgrade_to_request_ids(tmp_path: Path) -> None:
+    source = source_of(BEFORE_REQUEST_IDS, tmp_path)
+    with (
+        MixedCluster(tmp_path, source, "kvstore") as cluster,
+        default_client_load(cluster, source) as old_errors,
+        default_client_load(cluster, REPOSITORY) as new_errors,
+    ):
+        for name in cluster.names:
+            assert old_errors() == new_errors() == []
+            cluster.swap(name)
+        with closing(Client(cluster.http_address("n1"))) as client:
+            wait_until(lambda: "kv-time" in client.call("GET", "/livez").headers, "the node to offer request ids")
+        for _ in range(2):  # In the first round, the new client learns that it can use request ids.
+            assert old_errors() == new_errors() == []
+        # A write that is in doubt during a rollback may stay unknown, but the final check allows none to count twice.
+        cluster.swap("n1")
+        assert old_errors() == []
+        assert {kind for _, kind, _ in new_errors()} <= {"OutcomeUnknown"}
+
+
+@contextmanager
+def default_client_load(cluster: MixedCluster, source: Path) -> Iterator[Callable[[], list[list[str]]]]:
+    """Run default_client_load.py with the client in `source`. Yield a function that returns its errors so far."""
+    command = [sys.executable, "-P", str(Path(__file__).with_name("default_client_load.py")), *cluster.endpoints]
+    environment = clean_environment(PYTHONPATH=str(source))
+    with subprocess.Popen(command, env=environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as load:
+
+        def errors() -> list[list[str]]:
+            print(file=load.stdin, flush=True)
+            return json.loads(load.stdout.readline())
+
+        yield errors
+    assert load.returncode == 0
 
 
 def write_every_kind(cluster: MixedCluster) -> list[object]:

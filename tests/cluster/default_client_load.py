@@ -1,0 +1,98 @@
+"""A program that loads a cluster through the Python client with its defaults. Its arguments are the endpoints.
+
+It uses only what commit 4ccdb3c has, so that tests can run it with that client too. For each line on its input, it
+waits until every user has made some more calls, and prints the errors so far as one line of JSON. When its input ends,
+it checks that no write was lost or applied twice.
+"""
+
+from __future__ import annotations
+
+import json
+import secrets
+import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import kvstore
+
+KEYS, CALLS, PAUSE_S = 6, 6, 0.01
+"""Six keys are enough for each of three nodes to be the primary of some."""
+
+
+class Load:
+    """Each user has a thread, and all share one client."""
+
+    def __init__(self, client):
+        self.client, self.prefix = client, secrets.token_hex(4)
+        self.users = (self.put, self.incr, self.getset, self.transaction, self.lock)
+        self.calls = dict.fromkeys((user.__name__ for user in self.users), 0)
+        self.errors = []
+        self.changed, self.over = threading.Condition(), threading.Event()
+
+    def key(self, name, number):
+        return f"{self.prefix}/{name}/{number % KEYS}"
+
+    def put(self, number):
+        self.client.put(self.key("put", number), str(number))
+        assert self.client.get(self.key("put", number)).text == str(number)
+
+    def incr(self, number):
+        self.client.incr(self.key("incr", number))
+
+    def getset(self, number):
+        previous = self.client.getset(self.key("getset", 0), str(number))
+        assert self.errors or (previous.text if previous else "-1") == str(number - 1)
+
+    def transaction(self, number):
+        self.client.txn([kvstore.Incr(self.key("transaction", number)), kvstore.Incr(self.key("copy", number))])
+
+    def lock(self, number):
+        with self.client.lock(self.key("lock", number), ttl=60, wait=30):
+            pass
+
+    def run(self, user):
+        name = user.__name__
+        while not self.over.wait(PAUSE_S):
+            try:
+                user(self.calls[name])
+            except (kvstore.KvstoreError, AssertionError) as error:
+                self.errors.append((name, type(error).__name__, str(error)))
+            with self.changed:
+                self.calls[name] += 1
+                self.changed.notify()
+
+    def wait_for_calls(self):
+        with self.changed:
+            goals = {name: calls + CALLS for name, calls in self.calls.items()}
+            assert self.changed.wait_for(lambda: all(self.calls[name] >= goals[name] for name in goals), timeout=120)
+
+    def total(self, name):
+        values = [self.client.get(self.key(name, number)) for number in range(KEYS)]
+        return sum(int(value.text) for value in values if value is not None)
+
+    def check(self):
+        assert self.total("transaction") == self.total("copy")
+        assert "AssertionError" not in [kind for _, kind, _ in self.errors], self.errors
+        for name in ("incr", "transaction"):
+            failed = [kind for user, kind, _ in self.errors if user == name]
+            acknowledged = self.calls[name] - len(failed)
+            assert acknowledged <= self.total(name) <= acknowledged + failed.count("OutcomeUnknown")
+
+
+def main(endpoints):
+    with kvstore.connect(endpoints, timeout=30) as client, ThreadPoolExecutor(8) as pool:
+        load = Load(client)
+        running = [pool.submit(load.run, user) for user in load.users]
+        try:
+            for _ in sys.stdin:
+                load.wait_for_calls()
+                print(json.dumps(load.errors), flush=True)
+        finally:
+            load.over.set()
+        for user in running:
+            user.result()
+        load.check()
+
+
+if __name__ == "__main__":
+    main(sys.argv[1:])
