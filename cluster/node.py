@@ -187,6 +187,7 @@ class ClusterNode:
             clock_offset_max_s=clock_offset_max_s,
             unprepared=UnpreparedPuts(self.ballots, slot, clock_offset_max_s),
             floor_of=self._floor_of,
+            known_state=self.replica.peek_or_new,
         )
         self.forwards = Forwards(self.primary, self.fitness, topology, slot, clock)
         self.merge_back = MergeBack(self.context, topology, commits.forget)

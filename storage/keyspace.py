@@ -7,11 +7,13 @@ range of rows and a leaf a smaller one.
 from __future__ import annotations
 
 from collections.abc import Iterable
+from itertools import chain, count
 from zlib import crc32
 
 HASH_BITS = 32
 _KNUTH = 2_654_435_761
 """The prime nearest to 2^32 divided by the golden ratio."""
+_SUFFIXES = [b"%x" % number for number in range(256)]
 
 
 def hash_of(key: bytes) -> int:
@@ -32,6 +34,16 @@ def partition_of(key: bytes, partitions: int) -> int:
 def slices_of(keys: Iterable[bytes], slices: int) -> list[int]:
     """partition_of() for each of these keys."""
     return [(crc32(key) * _KNUTH & 0xFFFF_FFFF) * slices >> HASH_BITS for key in keys]
+
+
+def with_suffix_in(prefix: bytes, partition: int, partitions: int) -> bytes:
+    """Return the prefix followed by the lowest hexadecimal number that puts the whole key into this partition."""
+    start = crc32(prefix)
+    first, behind = bounds_of(partition, partitions)
+    for suffix in chain(_SUFFIXES, (b"%x" % number for number in count(len(_SUFFIXES)))):
+        if first <= crc32(suffix, start) * _KNUTH & 0xFFFF_FFFF < behind:
+            break
+    return prefix + suffix
 
 
 def bounds_of(number: int, slices: int) -> tuple[int, int]:

@@ -33,7 +33,7 @@ from kvstore.cluster.levels import Level, fitted
 from kvstore.cluster.membership.fitness import Bar, Fitness
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.protocol.changes import Put, highest_seen
-from kvstore.cluster.protocol.intents import intent_of
+from kvstore.cluster.protocol.intents import decision_of, intent_of
 from kvstore.cluster.protocol.messages import Change, Outcome, Settled
 from kvstore.cluster.protocol.reader import Agreed, NeedsSettling, Newest, StrongRead, WeakRead
 from kvstore.cluster.protocol.room import change_needs_room
@@ -56,12 +56,15 @@ from kvstore.cluster.requests import (
     WriteRequest,
 )
 from kvstore.cluster.tasks import safely
+from kvstore.storage.ballot import NONE
 from kvstore.storage.keyspace import partition_of
 from kvstore.storage.record import Record, is_intent
 
 TOGETHER_BYTES_MAX = 16 * 1024
 """A larger value is forwarded by itself, so that the others do not wait for its bytes."""
 SETTLE_S = 5.0
+VERDICT_LOOKUP_S = 0.25
+"""How long a weak read waits for the verdict of a transaction whose intent it has found."""
 
 
 class Coordinator:
@@ -206,7 +209,7 @@ class Coordinator:
         if may_be_alone and own in slots and votes((own,)) and self._is_readable(own):
             state = self._replica.peek_committed(request.key)
             if state is not None:
-                on_outcome(Found(self.shown(request.key, state.record), 1, (topology.by_slot[own].name,)))
+                self.end_weak_read(request, state.record, (topology.by_slot[own].name,), on_outcome)
                 return
         alive = self._nearest_first(slots)
         if votes(alive) < request.needed:
@@ -261,10 +264,37 @@ class Coordinator:
                 return Conflict(version, found.acks, found.replicas, fence=seen)
         return refusal
 
-    def shown(self, key: bytes, record: Record | None) -> Record | None:
-        """What a weak read makes of a record: an expired value is not there, nor yet that of a transaction."""
+    def end_weak_read(
+        self,
+        request: ReadRequest,
+        record: Record | None,
+        replicas: tuple[str, ...],
+        on_outcome: Callable[[ReadOutcome], None],
+    ) -> None:
+        """Respond to a weak or eventual read with the newest record that these replicas have.
+
+        A transaction responds before it resolves its intents. So a read that finds an intent looks up the verdict, and
+        returns the new value if the transaction has committed. If the verdict is out of reach, it returns the old one.
+        """
+        if record is None or (intent := intent_of(record)) is None or intent.after is None:
+            on_outcome(Found(self.shown(request.key, record), len(replicas), replicas))
+            return
+
+        def looked_up(found: ReadOutcome) -> None:
+            verdict = decision_of(found.record).verdict if isinstance(found, Found) else None
+            committed = NONE if verdict is None else verdict.version_of(intent.attempt, request.key)
+            shown = self.shown(request.key, record, is_committed=committed == intent.version)
+            on_outcome(Found(shown, len(replicas), replicas))
+
+        timeout_s = min(VERDICT_LOOKUP_S, request.timeout_s / 2)
+        self.begin_read(
+            ReadRequest(intent.attempt.register, Level.STRONG, self._topology().majority, timeout_s), looked_up
+        )
+
+    def shown(self, key: bytes, record: Record | None, *, is_committed: bool = False) -> Record | None:
+        """Return what a weak read shows of a record: no expired value, and an intent's new value only if committed."""
         if (intent := intent_of(record)) is not None:
-            record = intent.before
+            record = intent.after if is_committed else intent.before
             self._have_settled(key)
         return record.deleted() if record and is_expired(self._context, record) else record
 
@@ -338,8 +368,10 @@ class _Reading:
         names = self._topology.names(end.slots)
         if end.record is not None:  # whoever read it here and writes here next means to replace it
             context.ballots.absorb(end.record.ballot)
-        shown = self._coordinator.shown(self._request.key, end.record) if isinstance(end, Newest) else end.record
-        safely(self._on_outcome, Found(shown, len(names), names))
+        if isinstance(end, Newest):
+            safely(self._coordinator.end_weak_read, self._request, end.record, names, self._on_outcome)
+        else:
+            safely(self._on_outcome, Found(end.record, len(names), names))
         Repair(context, self._topology, self._request.key).begin(end.record, self._read.held)
 
     def _settled(self, outcome: Outcome) -> None:

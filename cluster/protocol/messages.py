@@ -16,6 +16,7 @@ from kvstore.cluster.protocol.edits import Edit, Edited, Unsuitable
 from kvstore.cluster.protocol.intents import TransactionStep
 from kvstore.cluster.protocol.lock_messages import LockReply, LockRequest
 from kvstore.cluster.protocol.moving_messages import MovingReply, MovingRequest
+from kvstore.cluster.protocol.prepared import Summary
 from kvstore.cluster.protocol.repair_messages import Inventory, RaisePromise, RepairReply, RepairRequest
 from kvstore.cluster.protocol.snapshot_messages import SnapshotReply, SnapshotRequest
 from kvstore.cluster.protocol.stats_messages import AskStats, Stats
@@ -90,6 +91,8 @@ class PromisedMany(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1
     left: list[int]
     """Places of the keys that this replica did not promise, or of which it holds what bears fences. Nothing is said of
     why: ask again, one by one."""
+    summaries: list[Summary] | None = None
+    """The response to `wants_summaries`, one for each prepare. Older nodes send None."""
 
 
 class Refused(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=23):
@@ -230,10 +233,12 @@ class Prepare(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2):
 
 
 class PrepareMany(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=9):
-    """Prepares of different keys, each to be decided for itself, for puts that depend on nothing but fences."""
+    """Prepares of different keys. Each is decided on its own, and the reply contains no values."""
 
     grant: ClassVar[type] = PromisedMany
     prepares: list[Prepare]
+    wants_summaries: bool = False
+    """Asks which record each key holds, for changes that depend on it. Older nodes ignore the field."""
 
 
 class Accept(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=3):

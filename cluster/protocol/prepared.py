@@ -13,14 +13,14 @@ whoever was promised a ballot before may not have been told of them. Only a roun
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from itertools import islice
 from typing import NamedTuple
 
 from kvstore.storage.ballot import NONE
 from kvstore.storage.fences import digest_of
 from kvstore.storage.record import Record, ReplicaState
-from kvstore.storage.request_log import RequestLog
+from kvstore.storage.request_log import RequestLog, digest_of_log
 
 PREPARED_MS_MAX = 60_000
 """How old a prepared ballot may be used: a version's time, which people and weak writes see, is its ballot's."""
@@ -35,7 +35,34 @@ class Prepared(NamedTuple):
     """The ballot, and the record that a majority held when they promised it."""
 
     ballot: int
-    base: Record
+    base: Record | None
+    floor: int = NONE
+    """If there is no record: the ballot up to which the key may have been deleted and purged."""
+
+
+Summary = tuple[int, int, int]
+"""Identifies the record that a replica held when it promised: its ballot, the digest of its request log, the floor."""
+
+
+def summary_of(record: Record | None, floor: int) -> Summary:
+    """Return the summary of a record that has no fences."""
+    return (NONE, 0, floor) if record is None else (record.ballot, digest_of_log(record.requests), NONE)
+
+
+def prepared_from(ballot: int, own: ReplicaState | None, summaries: Iterable[Summary]) -> Prepared | None:
+    """Return the prepared ballot if the majority that promised it holds the same record as this node's replica.
+
+    The replicas then need not send their values. Return None if any of them holds something else.
+    """
+    if own is None or (own.record is not None and own.record.fences is not None):
+        return None
+    own_ballot, own_log, _ = summary_of(own.record, NONE)
+    highest_floor = NONE
+    for held_ballot, held_log, floor in summaries:
+        if held_ballot != own_ballot or held_log != own_log:
+            return None
+        highest_floor = max(highest_floor, floor)
+    return Prepared(ballot, own.record, highest_floor)
 
 
 class PreparedBallots:
@@ -50,14 +77,18 @@ class PreparedBallots:
         """
         self.own_state, self.expired_up_to = own_state, expired_up_to
         self._ballots: dict[bytes, tuple[int, int, int, RequestLog | None]] = {}
-        """Key -> the ballot, and the ballot, the digest of the fences and the request log of its base."""
+        """For each key: the prepared ballot, and the ballot, the digest of the fences and the request log of its base.
+        A key without a record has its floor in place of the digest."""
 
-    def put(self, key: bytes, ballot: int, base: Record) -> None:
+    def put(self, key: bytes, ballot: int, base: Record | None, floor: int = NONE) -> None:
         """Remembers that a majority has `base` and promised `ballot`."""
         if len(self._ballots) >= PREPARED_MAX:
             for oldest in list(islice(self._ballots, PREPARED_STEP)):  # one by one, the search for it grows each time
                 del self._ballots[oldest]
-        self._ballots[key] = (ballot, base.ballot, digest_of(base.fences), base.requests)
+        if base is None:
+            self._ballots[key] = (ballot, NONE, floor, None)
+        else:
+            self._ballots[key] = (ballot, base.ballot, digest_of(base.fences), base.requests)
 
     def take(self, key: bytes, expired_up_to: int | None = None) -> Prepared | None:
         """The prepared ballot, gone from here; None if there is none or it is not worth trying.
@@ -68,8 +99,10 @@ class PreparedBallots:
         if found is None or found[0] <= (self.expired_up_to() if expired_up_to is None else expired_up_to):
             return None
         state = self.own_state(key)
-        if state is None or (record := state.record) is None:
+        if state is None:
             return None
+        if (record := state.record) is None:
+            return Prepared(found[0], None, found[2]) if (state.promised, NONE) == found[:2] else None
         if (state.promised, record.ballot, digest_of(record.fences), record.requests) != found:
             return None
         return Prepared(found[0], record)

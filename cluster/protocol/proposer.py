@@ -146,16 +146,20 @@ class Proposer:
         yield Pause(1)
         return (yield from self.run())
 
-    def run(self) -> Steps:
-        """The whole conversation."""
+    def run(self, just_promised: tuple[int, ...] = ()) -> Steps:
+        """Run the whole conversation.
+
+        just_promised: the replicas that promised the key's prepared ballot for this very change, and hold its base.
+        """
         attempt = 0
         base: Record | None
         agreed: tuple[int, ...]
         while True:
             prepared = self._prepared.take(self.key)
+            just_promised = () if attempt else just_promised
             if prepared is not None and prepared.ballot > self._above and not self._is_renewal:
-                ballot, base, agreed = prepared.ballot, prepared.base, ()  # one round trip less
-                self._floor = NONE
+                ballot, base, agreed = prepared.ballot, prepared.base, just_promised  # one round trip less
+                self._floor = prepared.floor
             else:
                 ballot = self._tick(self._above)
                 answers = yield Ask(Prepare(self.key, ballot), self.majority)
@@ -277,8 +281,8 @@ class Proposer:
 
     def _apply(self, base: Record | None, ballot: int) -> Record | None:
         """What the change makes of the base; under the origin that it had before, if it was sent before."""
-        if base is None and isinstance(self.change, Put | Edit | Lock):  # nobody's write: see Settle.marked
-            base = Record(ballot, max(self._floor, OLDEST), False, None)
+        if base is None:
+            base = _stand_in_for_absence(self.change, ballot, self._floor)
         record = None if self.is_deleted_for_good(base) else self.change.apply(base, ballot)
         record = record and retries.successor(self.change, base, record)
         if record is None or self.sent is None or isinstance(self.change, Merge):  # a merge chooses its own origin
@@ -355,9 +359,14 @@ def straight_accept(key: bytes, change: Change | Compute, prepared: Prepared, ne
     Whoever sends it has spent the ballot, and goes on with carry_on() unless a majority grants it.
     """
     base = prepared.base
-    if not isinstance(change, _STRAIGHT) or (base.expires_at_ms and not is_unconditional_put(change)):
+    if not isinstance(change, _STRAIGHT):
+        return None
+    if base is None:
+        base = _stand_in_for_absence(change, prepared.ballot, prepared.floor)
+    elif base.expires_at_ms and not is_unconditional_put(change):
         return None  # whether it has expired is for run() to say
-    if (request := retries.request_of(change)) is not None and retries.look_up(base, request) is not retries.Status.NEW:
+    request = retries.request_of(change)
+    if request is not None and retries.look_up(base, request, prepared.floor) is not retries.Status.NEW:
         return None
     record = change.apply(base, prepared.ballot)
     return None if record is None else Accept(key, retries.successor(change, base, record), next_ballot)
@@ -379,6 +388,11 @@ def accept_after_promises(key: bytes, put: Put, ballot: int, next_ballot: int) -
     record = put.apply(None, ballot)
     assert record is not None, "a plain put has no condition and no fence"
     return Accept(key, record if put.request is None else retries.unprepared(put.request, record), next_ballot)
+
+
+def _stand_in_for_absence(change: Change | Compute, ballot: int, floor: int) -> Record | None:
+    """Return the tombstone that a write of an absent key is applied to. Settle.marked explains its origin."""
+    return Record(ballot, max(floor, OLDEST), False, None) if isinstance(change, Put | Edit | Lock) else None
 
 
 def _ballot(record: Record | None) -> int:

@@ -8,7 +8,7 @@ and requests for it wait in the order they came.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 from functools import partial
 
 import structlog
@@ -36,6 +36,7 @@ from kvstore.cluster.protocol.messages import (
     Scanned,
     Unfit,
 )
+from kvstore.cluster.protocol.prepared import summary_of
 from kvstore.cluster.protocol.proposer import is_plain_promise
 from kvstore.cluster.protocol.room import needs_room
 from kvstore.cluster.repair.hash_trees import HashTrees
@@ -47,6 +48,7 @@ from kvstore.cluster.replica.relearning import Relearning
 from kvstore.cluster.replica.states import Changed, States
 from kvstore.cluster.replica.whole_partitions import WholePartitions
 from kvstore.cluster.tasks import Tasks
+from kvstore.storage.ballot import NONE
 from kvstore.storage.engine import Engine, StorageError
 from kvstore.storage.group_commit import GroupCommit
 from kvstore.storage.record import Record, ReplicaState
@@ -175,9 +177,11 @@ class Replica:
         Left out are those that are refused, and those where something is there that has a say in what is written.
         """
         missing = [prepare.key for prepare in many.prepares if self._cache.get(prepare.key) is None]
-        self._loading.bring(missing, partial(self._promise_all, many.prepares, respond, token))
+        self._loading.bring(missing, partial(self._promise_all, many, respond, token))
 
-    def _promise_all(self, prepares: Sequence[Prepare], respond: Respond, token: int) -> None:
+    def _promise_all(self, many: PrepareMany, respond: Respond, token: int) -> None:
+        prepares = many.prepares
+        summaries = [summary_of(None, NONE)] * len(prepares) if many.wants_summaries else None
         last = highest = 0
         left: list[int] = []
         changed: list[Changed] = []
@@ -196,12 +200,14 @@ class Replica:
                 changed.append((key, entry, before.record, decision))
             if is_plain_promise(decision.reply):
                 last = max(last, entry.ticket)
+                if summaries is not None:
+                    summaries[place] = summary_of(before.record, before.floor)
             else:
                 left.append(place)
         if changed:
             self.states.write_all(changed)
         self._clock.absorb(highest)
-        self._reply(last, respond, token, PromisedMany(left))
+        self._reply(last, respond, token, PromisedMany(left, summaries))
 
     def _why_not(self, request: ReplicaRequest) -> str | None:
         """Why it takes no part in this now. A promise needs no room to speak of; whether an accept does depends on what
@@ -231,6 +237,13 @@ class Replica:
         """The state in memory, committed or not; None when it is not in memory."""
         entry = self._cache.get(key)
         return entry.state if entry is not None else None
+
+    def peek_or_new(self, key: bytes) -> ReplicaState | None:
+        """Return the state in memory, or an empty state for a key that was never stored. None needs a disk read."""
+        entry = self._cache.get(key)
+        if entry is not None:
+            return entry.state
+        return ReplicaState() if self._cache.ever_held.is_new(key) else None
 
     def peek_committed(self, key: bytes) -> ReplicaState | None:
         """The state in memory if it is on disk too: what a read may show without waiting."""

@@ -18,7 +18,7 @@ from kvstore.cluster.protocol.messages import Settled
 from kvstore.cluster.requests import Condition, ConditionKind, Overloaded
 from kvstore.cluster.tasks import Tasks, settle
 from kvstore.cluster.transactions.outcomes import TransactionOutcome, TransactionRequest
-from kvstore.cluster.transactions.transaction import Propose, Transaction
+from kvstore.cluster.transactions.transaction import Check, Propose, Transaction
 from kvstore.storage.ballot import NONE, slot_of
 
 MEMBERS_MAX, VALUE_BYTES_MAX = 64, 16 * 1024
@@ -46,9 +46,9 @@ def may_join(request: TransactionRequest, majority: int) -> bool:
 class Group(Transaction):
     """One attempt; its results are those of its members, in order. No I/O."""
 
-    def __init__(self, members: Sequence[Member], attempt: Attempt, propose: Propose) -> None:
+    def __init__(self, members: Sequence[Member], attempt: Attempt, propose: Propose, check: Check) -> None:
         edits = [member.request.edits[0] for member in members]
-        super().__init__(replace(members[0].request, edits=edits, once=None), attempt, propose)
+        super().__init__(replace(members[0].request, edits=edits, once=None), attempt, propose, check)
         self._members, self._results = members, list[Edited]()
 
     async def confirm(self) -> Overloaded | None:

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from hashlib import blake2b
-from itertools import count
 
 from msgspec import Struct
 
 from kvstore.cluster.protocol.edits import Edit, Failed, Set
 from kvstore.cluster.protocol.intents import DECISIONS, Applied, Verdict
 from kvstore.cluster.requests import BadFence, NoRoom, Overloaded, Unavailable, Unknown
-from kvstore.storage.keyspace import partition_of
+from kvstore.storage.keyspace import partition_of, with_suffix_in
 
 
 class Once(Struct, frozen=True):
@@ -33,8 +32,7 @@ class Once(Struct, frozen=True):
 
 def in_partition_of(key: bytes, register: bytes, partitions: int) -> bytes:
     """Add a suffix to the register's name so that it has the same primary as the key, and both fail together."""
-    wanted = partition_of(key, partitions)
-    return next(near for tried in count() if partition_of(near := register + b"%x" % tried, partitions) == wanted)
+    return with_suffix_in(register, partition_of(key, partitions), partitions)
 
 
 class TransactionRequest(Struct, frozen=True):

@@ -5,6 +5,9 @@
     decide    the verdict goes into a register, unless somebody has aborted the attempt there: this is the commit
     unlock    each intent becomes its value, or what was there
 
+The response follows the decision. The unlock may come after it, because a request that meets an intent waits for its
+end or looks up the verdict.
+
 Why confirm: plain and weak writes don't ask what is there, so they can go over an intent. Once it is known that all
 intents stood at one moment, that is when the transaction happens; what goes over one later comes after it, whichever
 way it is decided. All that depends on a value waits for the intent's end (coordination/writing/lines.py).
@@ -17,7 +20,7 @@ A request that may be repeated is a transaction whose register is named after it
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 
 from msgspec.structs import replace
 
@@ -43,16 +46,26 @@ from kvstore.storage.record import is_intent
 
 TOLD_BYTES_MAX = 16 << 20
 """Of the values that one transaction reads: they are kept with its verdict."""
+LATE_UNLOCK_BYTES_MAX = 64 << 10
+"""Larger intents are unlocked before the response, so that the request's memory budget covers their values."""
 
 Propose = Callable[[Sequence[tuple[bytes, TransactionStep]]], Awaitable[Sequence[Outcome]]]
 """Proposes all at once. What is not Settled, or a Conflict, may take effect all the same."""
+Check = Callable[[Mapping[bytes, Settled]], Awaitable[bool]]
+"""Returns True if every key still holds the record that its lock left, and False if that is not certain."""
 
 
 class Transaction:
     """One attempt; used once."""
 
-    def __init__(self, request: TransactionRequest, attempt: Attempt, propose: Propose) -> None:
+    def __init__(self, request: TransactionRequest, attempt: Attempt, propose: Propose, check: Check) -> None:
         self._request, self.attempt, self._propose = request, attempt, propose
+        self._check = check
+        self._locks: dict[bytes, Settled] = {}
+        """The outcomes of the locks that succeeded."""
+        self._late_verdict: Verdict | None = None
+        self.must_finish = False
+        """True if run() has left the unlock to finish()."""
         self._places: dict[bytes, list[int]] = {}
         for place, (key, _) in enumerate(request.edits):
             self._places.setdefault(key, []).append(place)
@@ -62,14 +75,31 @@ class Transaction:
         self.may_close = False
         """Whether it has committed, and none of its intents is left."""
 
-    async def run(self, *, in_order: bool) -> Ended | NameReused | Unknown | Unavailable | Overloaded:
-        """After the last two it is surely not applied, and another attempt may follow."""
+    async def run(
+        self, *, in_order: bool, may_unlock_later: bool = False
+    ) -> Ended | NameReused | Unknown | Unavailable | Overloaded:
+        """Run the attempt. After Unavailable or Overloaded it is not applied, and another attempt may follow.
+
+        With `may_unlock_later` it can return before its intents are resolved. The caller then has to run finish().
+        """
         answer = self._request.refusal or await self._lock_all(in_order) or await self.confirm() or self._answer()
         is_change = isinstance(answer, Applied) and any(edit.writes for _, edit in self._request.edits)
         if isinstance(answer, Applied | Failed) and (is_change or self._request.once is not None):
-            return await self._decide(answer)
-        await self.unlock(None)
+            return await self._decide(answer, may_unlock_later)
+        if isinstance(answer, Applied) and may_unlock_later and self._is_small():
+            self.must_finish = True
+        else:
+            await self.unlock(None)
         return Ended(answer, self._replicas) if isinstance(answer, Applied | Failed) else answer
+
+    async def finish(self) -> None:
+        """Resolve the intents after the response was sent."""
+        verdict = self._late_verdict
+        self.may_close = await self.unlock(verdict) and verdict is not None
+
+    def _is_small(self) -> bool:
+        records = [outcome.record for outcome in self._locks.values()]
+        return sum([len(record.value or b"") for record in records if record is not None]) <= LATE_UNLOCK_BYTES_MAX
 
     async def _lock_all(self, in_order: bool) -> Failed | Unavailable | Overloaded | None:
         keys, now_ms, is_ahead = sorted(self._places), self._request.edits[0][1].now_ms, self.attempt.has_precedence
@@ -97,11 +127,15 @@ class Transaction:
         if intent.attempt != self.attempt:
             return BUSY
         self.intents[key] = intent
+        self._locks[key] = outcome
         return None
 
     async def confirm(self) -> Overloaded | None:
-        """To lock what one holds changes nothing, and tells of the intent."""
-        if len(self.intents) == 1:
+        """Return BUSY unless all intents are still in place.
+
+        If the quick check cannot tell, the keys are locked again, which changes nothing and returns each key's record.
+        """
+        if len(self.intents) == 1 or await self._check(self._locks):
             return None
         outcomes = await self._propose([(key, Lock(self.attempt, (), holds_others=True)) for key in self.intents])
         found = (intent_of(one.record) if isinstance(one, Settled) else None for one in outcomes)  # one copy at a time
@@ -119,7 +153,9 @@ class Transaction:
                 return Failed(place, Unsuitable("too-large", result.told.origin))
         return Applied(ordered)
 
-    async def _decide(self, answer: Applied | Failed) -> Ended | NameReused | Unknown | Overloaded:
+    async def _decide(
+        self, answer: Applied | Failed, may_unlock_later: bool
+    ) -> Ended | NameReused | Unknown | Overloaded:
         once, needed = self._request.once, self._request.needed
         versions = {key: one.version for key, one in self.intents.items() if one and isinstance(answer, Applied)}
         ours = Verdict(self.attempt.number, versions, b"", Applied([]))
@@ -130,7 +166,12 @@ class Transaction:
         if not isinstance(outcome, Settled) or is_intent(outcome.record):
             return Unknown(needed, 0, (), version)  # who meets an intent finds out
         verdict = decision_of(outcome.record).verdict
-        is_ours, is_unlocked = verdict is not None and verdict.number == ours.number, await self.unlock(verdict)
+        is_ours = verdict is not None and verdict.number == ours.number
+        if is_ours and versions and may_unlock_later and self._is_small():
+            self._late_verdict = verdict
+            self.must_finish = True
+            return Ended(answer, self._replicas)
+        is_unlocked = await self.unlock(verdict)
         self.may_close = is_ours and is_unlocked and bool(versions)
         if verdict is None:
             return BUSY

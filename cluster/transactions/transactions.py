@@ -42,6 +42,7 @@ from kvstore.cluster.repair.parts import Parts
 from kvstore.cluster.requests import Conflict, NoRoom, Overloaded, Unavailable, Unknown
 from kvstore.cluster.tasks import settle, until
 from kvstore.cluster.transactions import transaction
+from kvstore.cluster.transactions.confirmation import IntentChecker
 from kvstore.cluster.transactions.groups import Gathering, Group, Member, may_join
 from kvstore.cluster.transactions.outcomes import (
     Ended,
@@ -73,6 +74,7 @@ class Transactions:
         self._to_close: list[tuple[bytes, TransactionStep]] = []
         self._gathering = Gathering(parts.tasks, self._together)
         self._ways = Ways()
+        self._checker = IntentChecker(parts)
         self.resolved = 0
         """Intents that this node has ended in their coordinators' place."""
         lines.look_after = self._look_after
@@ -135,7 +137,7 @@ class Transactions:
         terms = first._replace(register=self._register_of(replace(first.request, once=None)))
         for member in members:
             member.request.registers.append(terms.register)
-        match await self._attempt(partial(Group, members), terms, Way.AT_ONCE):
+        match await self._attempt(partial(Group, members), terms, Way.AT_ONCE, is_first=True):
             case Ended(Applied(results), replicas):
                 return [Ended(Applied([result]), replicas) for result in results]
             case Unknown() as unknown:
@@ -149,7 +151,7 @@ class Transactions:
             way = self._ways.of(keys, failures)
             if way is Way.WITH_PRECEDENCE and not self._can_have_precedence(request):
                 way = Way.IN_ORDER if failures else Way.AT_ONCE
-            outcome = await self._attempt(partial(transaction.Transaction, request), member, way)
+            outcome = await self._attempt(partial(transaction.Transaction, request), member, way, is_first=not failures)
             if outcome != BUSY:
                 return outcome
             if way is not Way.AT_ONCE:
@@ -162,7 +164,12 @@ class Transactions:
         return not self.older_members(PRECEDENCE_PROTOCOL) and self._why_unavailable(request, PRECEDENCE) is None
 
     async def _attempt(
-        self, make: Callable[[Attempt, transaction.Propose], transaction.Transaction], terms: Member, way: Way
+        self,
+        make: Callable[[Attempt, transaction.Propose, transaction.Check], transaction.Transaction],
+        terms: Member,
+        way: Way,
+        *,
+        is_first: bool,
     ) -> TransactionOutcome:
         (request, register, deadline_s), context = terms, self._context
         if (unavailable := self._why_unavailable(request, register)) is not None:
@@ -170,17 +177,33 @@ class Transactions:
         number = context.random.getrandbits(63) & ~1 | (way is Way.WITH_PRECEDENCE)
         attempt = Attempt(register, number, self._parts.slot, context.ballots.latest_ms())
         propose = partial(self._propose, deadline_s=deadline_s, locked_by_s=_locked_by_s(terms), needed=request.needed)
-        one = make(attempt, propose)
+        one = make(attempt, propose, partial(self._checker.are_in_place, deadline_s=deadline_s))
+        majority = self._parts.topology().majority
+        if is_first and (request.once is not None or any(edit.writes for _, edit in request.edits)):
+            # This prepares a ballot for the register while the keys are locked, so the decision needs one round.
+            context.submit(register, SETTLE, majority, deadline_s, _ignore)
         self._running.add(attempt.number)
         try:
             if attempt.has_precedence:
                 with self._ways.contested({key for key, _ in request.edits}):
                     return await self._with_precedence(one, _locked_by_s(terms))
-            return await one.run(in_order=way is Way.IN_ORDER)
+            return await one.run(in_order=way is Way.IN_ORDER, may_unlock_later=request.needed <= majority)
         finally:
-            self._running.discard(attempt.number)
-            if one.may_close:
-                self._close(attempt)
+            if one.must_finish:
+                self._parts.tasks.spawn(self._unlock_after_response(one), "unlock the keys of a transaction")
+            else:
+                self._end(one)
+
+    async def _unlock_after_response(self, one: transaction.Transaction) -> None:
+        try:
+            await one.finish()
+        finally:
+            self._end(one)
+
+    def _end(self, one: transaction.Transaction) -> None:
+        self._running.discard(one.attempt.number)
+        if one.may_close:
+            self._close(one.attempt)
 
     async def _with_precedence(self, one: transaction.Transaction, by_s: float) -> TransactionOutcome:
         """Waits for it until then. It is locked like a key, so it is taken from a coordinator that dies like one."""
@@ -295,6 +318,10 @@ class Transactions:
             ends = await propose([(key, SETTLE) for key in verdict.versions])  # which waits for the end of an intent
             if all(isinstance(one, Settled) and not is_intent(one.record) for one in ends):
                 await propose([(register, Close(verdict.number))])
+
+
+def _ignore(outcome: Outcome) -> None:
+    """Drop the outcome of a step on which only speed depends."""
 
 
 def _locked_by_s(member: Member) -> float:

@@ -14,7 +14,7 @@ from kvstore.cluster.coordination.writing.primary import AcceptRound, Primary
 from kvstore.cluster.link.frames import Requests, decode_requests, encode
 from kvstore.cluster.membership.fitness import Bar
 from kvstore.cluster.protocol.changes import Compute, Computed, Put
-from kvstore.cluster.protocol.messages import Accept, AcceptedMany, AcceptMany, Outcome, Prepare, Read
+from kvstore.cluster.protocol.messages import Accept, AcceptedMany, AcceptMany, Outcome, Prepare, PrepareMany, Read
 from kvstore.cluster.requests import (
     Condition,
     ConditionKind,
@@ -118,15 +118,15 @@ async def test_the_ballot_that_was_promised_with_a_round_serves_the_next() -> No
     assert {accept.key: accept.record.ballot for accept in accepts(said)} == first
 
 
-async def test_a_conditional_write_without_a_prepared_ballot_goes_its_own_way() -> None:
+async def test_a_conditional_write_without_a_prepared_ballot_is_prepared_first() -> None:
     cluster, keys = await prepared(3)
     new = next(key for key in keys_of(cluster, 10) if key not in keys)
     said = watch(cluster)
     absent = cluster.put(0, new, b"after", condition=Condition(ConditionKind.IF_ABSENT))
     *others, outcome = await asyncio.gather(*(cluster.put(0, key, b"after") for key in keys), absent)
     versions([*others, outcome])
-    assert {accept.key for accept in accepts(said)} == set(keys)
-    assert {request.key for _, request in said if isinstance(request, Prepare | Accept)} == {new}
+    assert {accept.key for accept in accepts(said)} == {*keys, new}
+    assert {one.key for _, request in said if isinstance(request, PrepareMany) for one in request.prepares} == {new}
 
 
 async def test_a_write_to_all_replicas_spreads_after_the_round() -> None:

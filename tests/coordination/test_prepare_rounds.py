@@ -14,9 +14,10 @@ from kvstore.cluster.levels import Level
 from kvstore.cluster.protocol.changes import Put
 from kvstore.cluster.protocol.messages import Accept, AcceptMany, Prepare, PrepareMany, PromisedMany, Read
 from kvstore.cluster.protocol.prepared import PREPARED_MS_MAX
-from kvstore.cluster.requests import Condition, ConditionKind, Fence, Found, Unknown, WriteOutcome, Written
+from kvstore.cluster.requests import Condition, ConditionKind, Conflict, Fence, Found, Unknown, WriteOutcome, Written
 from kvstore.storage.ballot import NONE
 from kvstore.storage.keyspace import partition_of
+from kvstore.storage.record import Record
 from tests.coordination.overheard import Said, accepts, watch
 from tests.coordination.test_fences import grant
 from tests.coordination.three_nodes import MANY_KEYS, TURN_S, Cluster, Fate, form_cluster
@@ -108,14 +109,28 @@ async def test_fences_that_are_there_stay() -> None:
     assert (found.record.value, found.record.fences) == (b"after", {"lock": 5})
 
 
-async def test_a_condition_asks_alone() -> None:
-    """It depends on what is there."""
+async def test_conditional_writes_share_a_prepare_round_and_a_refusal_needs_no_other() -> None:
     cluster = await form_cluster()
-    key, *_ = keys_of(cluster, 1)
+    taken, *free = keys_of(cluster, 4)
+    await cluster.put(0, taken, b"before")
+    await asyncio.sleep(TURN_S)
+    cluster.nodes[0].prepared.clear()
     said = watch(cluster)
+    outcomes = await put_all(cluster, [taken, *free], b"first", condition=Condition(ConditionKind.IF_ABSENT))
+    assert [type(outcome) for outcome in outcomes] == [Conflict, Written, Written, Written]
+    assert kinds(said) == ONE_OF_EACH
+
+
+async def test_a_primary_that_missed_a_write_holds_a_condition_against_the_newest_value() -> None:
+    cluster = await form_cluster()
+    (key,) = keys_of(cluster, 1)
+    ballot = higher(cluster, 1)
+    for slot in (1, 2):
+        await cluster.ask(slot, Accept(key, Record(ballot, ballot, False, b"missed"), NONE))
+    cluster.nodes[0].ballots.absorb(ballot)
     outcome = await cluster.put(0, key, b"first", condition=Condition(ConditionKind.IF_ABSENT))
-    assert isinstance(outcome, Written)
-    assert not [asked for _, asked in said if isinstance(asked, PrepareMany)]
+    assert isinstance(outcome, Conflict)
+    assert outcome.version == ballot
 
 
 async def test_one_replica_that_has_promised_to_another_is_not_needed() -> None:

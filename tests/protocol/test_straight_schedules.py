@@ -7,8 +7,9 @@ from dataclasses import replace
 import pytest
 
 from kvstore.cluster.protocol.acceptor import Acceptor
-from kvstore.cluster.protocol.changes import Compute, Put, is_plain_put
+from kvstore.cluster.protocol.changes import Compute, Merge, Put, Settle, is_plain_put
 from kvstore.cluster.protocol.messages import Accept, Accepted, Answer, Change, Lost, Prepare
+from kvstore.cluster.protocol.prepared import Prepared, Summary, prepared_from, summary_of
 from kvstore.cluster.protocol.proposer import (
     Chosen,
     Proposer,
@@ -69,8 +70,8 @@ class First(Straight):
             return (yield from super().run())
         self.is_first = False
         ballot = self._tick(NONE)
-        answers = yield Ask(Prepare(self.key, ballot), self.majority, grants=self.is_plain)
-        if sum(self.is_plain(answer) for _, answer in answers) < self.majority:
+        answers = yield Ask(Prepare(self.key, ballot), self.majority, grants=_is_plain)
+        if sum(_is_plain(answer) for _, answer in answers) < self.majority:
             return (yield from super().run())
         assert isinstance(change, Put)
         accept = accept_after_promises(self.key, change, ballot, self._tick(ballot))
@@ -80,8 +81,43 @@ class First(Straight):
     def is_plain_put(self, change: Change | Compute) -> bool:
         return is_plain_put(change)
 
-    def is_plain(self, answer: Answer) -> bool:
-        return not isinstance(answer, Lost) and is_plain_promise(answer)
+
+class Comparing(Straight):
+    """Applies the change to this node's own record if the majority that promised has the same summary."""
+
+    is_first = True
+
+    def run(self) -> Steps:
+        is_first, self.is_first = self.is_first, False
+        if not is_first or isinstance(self.change, Merge | Settle) or self.key in self._prepared._ballots:
+            return (yield from super().run())
+        ballot = self._tick(NONE)
+        answers = yield Ask(Prepare(self.key, ballot), self.majority, grants=_is_plain)
+        summaries = {slot: summary_of(answer.record, answer.floor) for slot, answer in answers if _is_plain(answer)}
+        prepared = self.prepared_from(ballot, list(summaries.values()))
+        if len(summaries) < self.majority or prepared is None:
+            return (yield from super().run())
+        self.is_begun = True
+        accept = straight_accept(self.key, self.change, prepared, self._tick(ballot))
+        if accept is None:
+            self._prepared.put(self.key, *prepared)
+            return (yield from Proposer.run(self, tuple(summaries)))
+        self.sent = accept.record.origin
+        return (yield from self._send(accept, self.majority))
+
+    def prepared_from(self, ballot: int, summaries: list[Summary]) -> Prepared | None:
+        return prepared_from(ballot, self._prepared.own_state(self.key), summaries)
+
+
+def _is_plain(answer: Answer) -> bool:
+    return not isinstance(answer, Lost) and is_plain_promise(answer)
+
+
+class ComparesOneSummary(Comparing):
+    """Trusts its own record if the first replica that replied has it too."""
+
+    def prepared_from(self, ballot: int, summaries: list[Summary]) -> Prepared | None:
+        return super().prepared_from(ballot, summaries[:1])
 
 
 class MindsNoCondition(First):
@@ -131,14 +167,14 @@ class ForgetsThatItWasSent(Straight):
         return (yield from self.run())
 
 
-@pytest.mark.parametrize("proposer", [Straight, First, Blind])
+@pytest.mark.parametrize("proposer", [Straight, First, Comparing, Blind])
 @pytest.mark.parametrize("preset", PRESETS)
 def test_every_schedule_is_linearizable_and_converges(preset: str, proposer: type[Proposer]) -> None:
     for seed in range(SEEDS):
         assert holds(seed, PRESETS[preset], Rules(proposer=proposer)), f"{preset}: seed {seed}"
 
 
-@pytest.mark.parametrize("mutant", [MindsNoCondition, ConditionsGoBlind, ForgetsThatItWasSent])
+@pytest.mark.parametrize("mutant", [MindsNoCondition, ComparesOneSummary, ConditionsGoBlind, ForgetsThatItWasSent])
 def test_a_rule_that_is_left_out_is_noticed(mutant: type[Proposer]) -> None:
     """A condition is held against what is there, and what was sent is not forgotten."""
     presets = list(PRESETS.values())

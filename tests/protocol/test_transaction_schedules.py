@@ -40,9 +40,14 @@ async def _presume_abort(attempt: Attempt, key: bytes, propose: Propose) -> None
     await propose([(key, Unlock(attempt))])
 
 
+async def _close_at_once(self: Transaction) -> None:
+    self.may_close = True
+
+
 MISTAKES = {
     "a read lock is dropped early": (Transaction, "_lock_all", _drop_read_locks),
     "intents are not confirmed": (Transaction, "confirm", _confirm_nothing),
+    "the decision is closed before the late unlock": (Transaction, "finish", _close_at_once),
     "the decision is forgotten with its coordinator": (transaction, "resolve", _presume_abort),
     "the decision expires while it is needed": (
         Decision,

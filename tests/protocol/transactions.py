@@ -6,7 +6,7 @@ writes go over intents; anybody may end any intent at any time; decisions expire
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine, Generator, Sequence
+from collections.abc import Callable, Coroutine, Generator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cache, partial
 from itertools import count
@@ -15,6 +15,7 @@ from random import Random
 from types import coroutine
 from typing import Any
 
+from kvstore.cluster.protocol.changes import SETTLE
 from kvstore.cluster.protocol.edits import Append, Edit, Get
 from kvstore.cluster.protocol.intents import Attempt, Close, TransactionStep, intent_of
 from kvstore.cluster.protocol.messages import Settled
@@ -107,7 +108,17 @@ class World:
         for _ in range(self.random.randint(1, 2)):
             attempt = Attempt(mark, self.tick(), 0, self.now_ms)
             request = TransactionRequest(edits, 0, 1.0, Once(mark, b""))
-            self.go_on(self.coordinate([call], transaction.Transaction(request, attempt, propose)))
+            self.go_on(self.coordinate([call], transaction.Transaction(request, attempt, propose, self.check)))
+
+    async def check(self, locked: Mapping[bytes, Settled]) -> bool:
+        """Looks at one key after the other, with other events in between, or cannot tell."""
+        if self.random.random() < 0.3:
+            return False
+        for key, outcome in locked.items():
+            (found,) = await propose([(key, SETTLE)])
+            if not isinstance(found, Settled) or found.record.ballot != outcome.record.ballot:
+                return False
+        return True
 
     def write_in_a_group(self, key: bytes) -> None:
         """Two appends; each may come alone as well."""
@@ -119,14 +130,17 @@ class World:
             members.append(Member(request, call.mark, 0))
             if self.random.random() < 0.5:
                 attempt = Attempt(call.mark, self.tick(), 0, self.now_ms)
-                self.go_on(self.coordinate([call], transaction.Transaction(request, attempt, propose)))
-        self.go_on(self.coordinate(calls, Group(members, Attempt(b"group", self.tick(), 0, self.now_ms), propose)))
+                self.go_on(self.coordinate([call], transaction.Transaction(request, attempt, propose, self.check)))
+        attempt = Attempt(b"group", self.tick(), 0, self.now_ms)
+        self.go_on(self.coordinate(calls, Group(members, attempt, propose, self.check)))
 
     async def coordinate(self, calls: list[Call], one: transaction.Transaction) -> None:
-        ended = await one.run(in_order=self.random.random() < 0.5)
+        ended = await one.run(in_order=self.random.random() < 0.5, may_unlock_later=self.random.random() < 0.7)
         for call in calls if isinstance(ended, Ended) else ():
             seen = [(key, got.told.value) for key, got in zip(KEYS, ended.answer.results, strict=False) if got.told]
             call.seen, call.end = [*call.seen, *seen], min(call.end, self.tick())
+        if one.must_finish:
+            await one.finish()
         if one.may_close:
             await propose([(one.attempt.register, Close(one.attempt.number))])
 

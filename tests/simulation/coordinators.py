@@ -17,8 +17,8 @@ from tests.simulation.world import World
 
 QUIET = Options(clients=0, timeout_s=5.0, duration_s=600.0, sweep_every_s=2.0)
 FATES = ("killed", "power-cut", "paused", "restarted")
-STEPS = 11
-"""Of a transfer: three keys are locked and confirmed, it is decided, they are unlocked, the decision is closed."""
+STEPS = 8
+"""The proposals of a transfer: three keys are locked, it is decided, they are unlocked, and the decision is closed."""
 BLOCKED_S_MAX, MOMENT_S, END_S = 2.0, 0.02, 60.0
 
 

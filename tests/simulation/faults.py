@@ -33,7 +33,7 @@ from kvstore.cluster.protocol.acceptor import Acceptor, newest
 from kvstore.cluster.protocol.changes import Merge, Put
 from kvstore.cluster.protocol.intents import Attempt, Decision, Lock, Unlock, decision_of
 from kvstore.cluster.protocol.messages import Accept, Accepted, Answer, Lost
-from kvstore.cluster.protocol.prepared import Prepared, PreparedBallots
+from kvstore.cluster.protocol.prepared import Prepared, PreparedBallots, prepared_from
 from kvstore.cluster.protocol.proposer import Proposer
 from kvstore.cluster.protocol.quorum import Joint
 from kvstore.cluster.protocol.reader import Agreed, StrongRead
@@ -47,7 +47,7 @@ from kvstore.cluster.replica.replica import Replica
 from kvstore.cluster.replica.whole_partitions import WholePartitions
 from kvstore.cluster.requests import Unavailable
 from kvstore.cluster.transactions.outcomes import TransactionRequest
-from kvstore.cluster.transactions.transaction import Propose, Transaction
+from kvstore.cluster.transactions.transaction import Check, Propose, Transaction
 from kvstore.cluster.transactions.transactions import DECISIONS, Transactions
 from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record, ReplicaState
@@ -325,7 +325,7 @@ _RACES = replace(coordinators.QUIET, racers=3, duration_s=2.0, think_s=0.1, dela
 
 
 class _DropsReadLocks(Transaction):
-    def __init__(self, request: TransactionRequest, attempt: Attempt, propose: Propose) -> None:
+    def __init__(self, request: TransactionRequest, attempt: Attempt, propose: Propose, check: Check) -> None:
         written = {key for key, edit in request.edits if edit.writes}
 
         async def propose_and_drop(steps: Any) -> Any:
@@ -333,7 +333,7 @@ class _DropsReadLocks(Transaction):
             await propose([(key, Unlock(attempt)) for key, step in steps if type(step) is Lock and key not in written])
             return outcomes
 
-        super().__init__(request, attempt, propose_and_drop)
+        super().__init__(request, attempt, propose_and_drop, check)
 
     async def confirm(self) -> None:
         """It would notice."""
@@ -342,6 +342,10 @@ class _DropsReadLocks(Transaction):
 async def _presume_abort(attempt: Attempt, key: bytes, propose: Propose) -> bool:
     await propose([(key, Unlock(attempt))])
     return True
+
+
+def _prepared_from_own_record(ballot: int, own: ReplicaState | None, _: object) -> Prepared | None:
+    return prepared_from(ballot, own, [])
 
 
 def _forget_aborts(record: Record | None) -> Decision:
@@ -655,12 +659,19 @@ FAULTS = (
         _DEALS,
     ),
     Fault(
+        "summaries-not-compared",
+        "a shared prepare counts only if the replicas that promised hold the primary's record",
+        "a primary that missed a write applies a change to the value before it",
+        lambda: [patch("kvstore.cluster.coordination.writing.primary.prepared_from", _prepared_from_own_record)],
+        ROUGH,
+    ),
+    Fault(
         "decision-forgotten",
         "the verdict of a coordinator that has crashed is found in its register",
         "half a transaction is applied",
         lambda: [patch("kvstore.cluster.transactions.transaction.resolve", _presume_abort)],
         coordinators.QUIET,
-        partial(coordinators.block_nobody, fate="killed", steps=range(7, 10)),
+        partial(coordinators.block_nobody, fate="killed", steps=range(4, 7)),
     ),
     Fault(
         "late-prepare",
@@ -676,7 +687,7 @@ FAULTS = (
         "a coordinator that was paused acknowledges what is not applied",
         lambda: [patch("kvstore.cluster.protocol.intents.decision_of", _forget_aborts)],
         coordinators.QUIET,
-        partial(coordinators.block_nobody, fate="paused", steps=range(6, 7)),
+        partial(coordinators.block_nobody, fate="paused", steps=range(3, 4)),
     ),
     Fault(
         "repetition-not-recognised",

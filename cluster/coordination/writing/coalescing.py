@@ -77,6 +77,7 @@ def folded(
 
     The base has not expired. again: is given them where it turns out to be there no longer.
     """
+    assert prepared.base is not None
     base, edits = prepared.base, list[Edit]()
 
     def is_alike(change: object) -> bool:
@@ -136,6 +137,7 @@ def logged_run(
         return retries.request_of(change) is not None and may_use_ballot(change)
 
     candidates = list(takewhile(partial(_may_go, writes[0], majority, now_s, is_alike), writes))
+    assert prepared.base is not None
     record, size, count = prepared.base, 0, 0
     for batch, place in candidates:
         change = cast("Put | Edit", batch.changes[place][1])

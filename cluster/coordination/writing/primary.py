@@ -10,6 +10,7 @@ All that begins in one turn of the loop goes out together (rounds.py):
     none is, the change is a plain put:
         nobody else seems to be there (company.py) ..... an accept round under a fresh ballot
         others may be .................................. a prepare round, and then an accept round
+    none is, and this node's replica knows the key ..... a prepare round that compares the replicas, and then as above
     all else, and what a round has left ................ a conversation of its own (protocol/proposer.py)
 
 A plain put does not depend on what is there, so nobody has to be asked for that. But of an accept that is refused, as
@@ -37,11 +38,30 @@ from kvstore.cluster.coordination.writing.rounds import Round, Turn, messages_of
 from kvstore.cluster.coordination.writing.unprepared import UnpreparedPuts
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.protocol import retries
-from kvstore.cluster.protocol.changes import Compute, Computed, Merge, Put, Settle, is_plain_put, is_unconditional_put
+from kvstore.cluster.protocol.changes import (
+    SETTLE,
+    Compute,
+    Computed,
+    Merge,
+    Put,
+    Settle,
+    is_plain_put,
+    is_unconditional_put,
+)
 from kvstore.cluster.protocol.edits import Edit, Edited
 from kvstore.cluster.protocol.intents import Lock, Unlock, keeps_others_waiting
-from kvstore.cluster.protocol.messages import Accept, AcceptMany, Change, Outcome, Prepare, PrepareMany, Settled
-from kvstore.cluster.protocol.prepared import Prepared, PreparedBallots
+from kvstore.cluster.protocol.messages import (
+    Accept,
+    AcceptMany,
+    Answer,
+    Change,
+    Outcome,
+    Prepare,
+    PrepareMany,
+    PromisedMany,
+    Settled,
+)
+from kvstore.cluster.protocol.prepared import Prepared, PreparedBallots, Summary, prepared_from
 from kvstore.cluster.protocol.proposer import (
     Chosen,
     Proposer,
@@ -55,7 +75,7 @@ from kvstore.cluster.requests import Conflict, Overloaded, Unavailable, Unknown,
 from kvstore.cluster.tasks import safely
 from kvstore.storage.ballot import NONE, unix_ms_of
 from kvstore.storage.keyspace import partition_of
-from kvstore.storage.record import Record, is_intent
+from kvstore.storage.record import Record, ReplicaState, is_intent
 
 FROM_THE_FUTURE = "the time in its idempotency key is ahead of this node's clock"
 PREPARES_MAX = 512
@@ -76,8 +96,13 @@ class Primary:
         clock_offset_max_s: float,
         unprepared: UnpreparedPuts,
         floor_of: Callable[[bytes], int],
+        known_state: Callable[[bytes], ReplicaState | None],
     ) -> None:
-        """floor_of(key) returns the ballot up to which tombstones of the key's partition may have been purged."""
+        """floor_of(key) returns the ballot up to which tombstones of the key's partition may have been purged.
+
+        known_state(key) returns the key's state in this node's replica, or None if that needs a disk read.
+        """
+        self._known_state = known_state
         self._topology, self.unprepared, self._floor_of = topology, unprepared, floor_of
         self.context, self.prepared, self.company = context, prepared, company
         self._clock_offset_max_ms = int(clock_offset_max_s * 1000)
@@ -180,6 +205,8 @@ class Primary:
         first_accepted: list[Write] = []
         prepares: list[Prepare] = []
         prepared_for: list[Write] = []
+        comparing: list[Prepare] = []
+        compared_for: list[Write] = []
         next_ballots, expired_up_to = iter(self.context.ballots.ticks(len(writes))), self.prepared.expired_up_to()
         there = votes_of(writes, topology)(alive)
         if there < topology.n:
@@ -192,11 +219,11 @@ class Primary:
                 continue
             prepared, queue = self.prepared.take(key, expired_up_to), self.queues[key]
             going, accept, ballot = write, None, next(next_ballots)
-            if prepared is not None and not self._may_use(key, prepared.ballot, topology, change):
+            if prepared is None or not self._may_use(key, prepared.ballot, topology, change):
                 prepared = None
-            if prepared is not None and queue is not None and queue.waiting:
+            elif queue is not None and queue.waiting:
                 going, accept = self._accept_with_others(write, prepared, queue, topology)
-            elif prepared is not None:
+            else:
                 accept = self._accept(key, change, prepared, ballot)
             if queue is not None:
                 queue.behind = len(queue.waiting)
@@ -209,14 +236,49 @@ class Primary:
             elif is_plain_put(change):
                 prepares.append(Prepare(key, ballot))
                 prepared_for.append(write)
+            elif prepared is None and self._may_share_prepare(key, change):
+                comparing.append(Prepare(key, ballot))
+                compared_for.append(write)
             else:
                 safely(self.converse, write, topology)
         self.send(accepts, accepted, alive, topology)
         self.send(first_accepts, first_accepted, alive, topology)  # apart: these may have to be read from disk first
+        self._prepare(prepares, prepared_for, alive, topology, compares=False)
+        self._prepare(comparing, compared_for, alive, topology, compares=True)
+
+    def _prepare(
+        self, prepares: list[Prepare], writes: list[Write], alive: list[int], topology: Topology, *, compares: bool
+    ) -> None:
+        kind = ComparingPrepareRound if compares else PrepareRound
         for first in range(0, len(prepares), PREPARES_MAX):
             some = slice(first, first + PREPARES_MAX)
-            request = PrepareMany(prepares[some])
-            safely(PrepareRound(self, alive, topology, topology.majority, request, prepared_for[some]).begin)
+            request = PrepareMany(prepares[some], wants_summaries=compares)
+            safely(kind(self, alive, topology, topology.majority, request, writes[some]).begin)
+
+    def _may_share_prepare(self, key: bytes, change: Change | Compute) -> bool:
+        """Return True if a ComparingPrepareRound is likely to succeed, and its ballot is high enough for the change."""
+        if (state := self._known_state(key)) is None or type(change) is Merge or is_unconditional_put(change):
+            return False
+        if type(change) is Settle:  # Readers settle a key because its replicas differ.
+            return change == SETTLE and state.record is None
+        return state.record is None or state.record.fences is None
+
+    def go_on_prepared(
+        self, write: Write, prepared: Prepared, slots: tuple[int, ...], topology: Topology
+    ) -> Accept | None:
+        """Continue a write whose ballot these replicas have just promised. Return its accept, if it has one yet."""
+        key, change = write[0].changes[write[1]]
+        if change == SETTLE and prepared.base is None:
+            self.prepared.put(key, *prepared)
+            self.decided(write, topology, Refuted(None, slots))
+            return None
+        if not self._may_use(key, prepared.ballot, topology, change):
+            self.converse(write, topology)
+            return None
+        accept = self._accept(key, change, prepared, self.context.ballots.tick())
+        if accept is None:
+            self.converse(write, topology, just_promised=slots)
+        return accept
 
     def _beginning(self, writes: list[Write]) -> list[Write]:
         """Those that wait neither for another primary nor for a transaction."""
@@ -250,7 +312,8 @@ class Primary:
         next_ballot = self.context.ballots.tick(room=ROOM)
         key, change = write[0].changes[write[1]]
         is_logged = retries.request_of(change) is not None
-        if (is_logged or type(change) is Edit) and not prepared.base.is_expired(self.context.ballots.now_ms()):
+        is_live = prepared.base is not None and not prepared.base.is_expired(self.context.ballots.now_ms())
+        if is_live and (is_logged or type(change) is Edit):
             some = [write, *islice(queue.waiting, ROOM if prepared.ballot == queue.roomy else 0)]
             now_s, again = self._now_s(), partial(self._put_first, key)
             if is_logged:
@@ -281,12 +344,17 @@ class Primary:
 
     # -- one by one --------------------------------------------------------------------------------------------------
 
-    def converse(self, write: Write, topology: Topology, begun: Accept | None = None) -> None:
-        """Proposes it with all that may happen on the way. begun: the accept that was sent already."""
+    def converse(
+        self, write: Write, topology: Topology, begun: Accept | None = None, just_promised: tuple[int, ...] = ()
+    ) -> None:
+        """Run the full protocol for one write.
+
+        begun: the accept that was sent already. just_promised: see Proposer.run.
+        """
         batch, place = write
         key, change = batch.changes[place]
         queue = self.queues[key]
-        if begun is None and queue is not None:
+        if begun is None and not just_promised and queue is not None:
             queue.behind = len(queue.waiting)
         votes = topology.votes_of(key)
         if retries.request_of(change) is not None:
@@ -303,7 +371,7 @@ class Primary:
             above=self.unprepared.lower_bound(key, change, topology),
             floor=partial(self._floor_of, key),
         )
-        steps = proposer.run() if begun is None else proposer.carry_on(begun)
+        steps = proposer.run(just_promised) if begun is None else proposer.carry_on(begun)
         decided, undecided = partial(self.decided, write, topology), partial(self._undecided, write, proposer)
         slots = topology.replicas_of(key)
         Drive(self.context, key, steps, slots, batch.deadline_s, decided, undecided, topology, votes).start()
@@ -450,3 +518,42 @@ class PrepareRound(Round[Primary]):
         """See Round. Nothing of it was sent."""
         write = self.writes[place]
         self.owner.end(write, Unavailable(write[0].needed, len(self.votes(place)), ()))
+
+
+class ComparingPrepareRound(PrepareRound):
+    """The prepares of changes that depend on the stored value.
+
+    Each replica replies with a summary of its record. If a majority holds the record that this node has in memory, the
+    change is applied to that. Any other key falls back to a prepare of its own, which fetches the values.
+    """
+
+    _summaries: dict[int, list[Summary]]
+
+    def begin(self) -> None:
+        """See Round."""
+        self._summaries = {}
+        super().begin()
+
+    def _answered(self, slot: int, answer: Answer) -> None:
+        if self._open and type(answer) is PromisedMany:
+            if answer.summaries is None or len(answer.summaries) != len(self.writes):  # an older node
+                answer = PromisedMany(list(range(len(self.writes))))
+            else:
+                self._summaries[slot] = answer.summaries
+        super()._answered(slot, answer)
+
+    def granted(self, places: list[int], slots: tuple[int, ...]) -> None:
+        """Send the accepts of the keys on which these replicas agree."""
+        primary, replies = self.owner, [self._summaries[slot] for slot in slots]
+        accepts: list[Accept] = []
+        writes: list[Write] = []
+        for at in places:
+            prepare, write = self.request.prepares[at], self.writes[at]
+            own = primary.prepared.own_state(prepare.key)
+            prepared = prepared_from(prepare.ballot, own, [summaries[at] for summaries in replies])
+            if prepared is None:
+                safely(self.left, at)
+            elif (accept := primary.go_on_prepared(write, prepared, slots, self.topology)) is not None:
+                accepts.append(accept)
+                writes.append(write)
+        primary.send(accepts, writes, self.asked, self.topology)

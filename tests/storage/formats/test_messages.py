@@ -8,7 +8,17 @@ from kvstore.cluster.link.frames import Replies, Requests, decode_replies, decod
 from kvstore.cluster.link.handshake import Proof, Rejected, decode_greeting
 from kvstore.cluster.protocol import moving_messages as moving
 from kvstore.cluster.protocol.changes import SETTLE
-from kvstore.cluster.protocol.messages import Alive, Forward, Heartbeat, OnTopology, Prepare, Read, UnderEpoch
+from kvstore.cluster.protocol.messages import (
+    Alive,
+    Forward,
+    Heartbeat,
+    OnTopology,
+    Prepare,
+    PrepareMany,
+    PromisedMany,
+    Read,
+    UnderEpoch,
+)
 from kvstore.storage.engine import Row
 
 REQUESTS = [
@@ -58,5 +68,15 @@ def test_heartbeats_are_read_with_and_without_the_restore_state() -> None:
         "990a01020304a166060809": Heartbeat(1, 2, 3, 4, "f", 6, 8, restore_state=9),
         "991d010200c000c30008": Alive(1, 2, protocol=8),
         "9a1d010200c000c3000809": Alive(1, 2, protocol=8, restore_state=9),
+    }.items():
+        assert msgspec.msgpack.decode(bytes.fromhex(sample), type=type(message)) == message
+
+
+def test_shared_prepares_are_read_with_and_without_summaries() -> None:
+    for sample, message in {
+        "9209919302c4016b08": PrepareMany([Prepare(b"k", 8)]),
+        "9309919302c4016b08c3": PrepareMany([Prepare(b"k", 8)], wants_summaries=True),
+        "921390": PromisedMany([]),
+        "9313909193050607": PromisedMany([], summaries=[(5, 6, 7)]),
     }.items():
         assert msgspec.msgpack.decode(bytes.fromhex(sample), type=type(message)) == message

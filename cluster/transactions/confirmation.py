@@ -1,0 +1,74 @@
+"""Checks that the intents of a transaction are still in place, without a proposal and without a disk write.
+
+This is the fast case of a strong read: an intent is in place if a majority of its replicas still holds the ballot under
+which it was chosen. This node reads its own replica, and the other replicas are asked with digest reads, which all keys
+and all transactions of one event loop iteration share.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+
+from kvstore.cluster.coordination.reading.digest_reads import DigestReads
+from kvstore.cluster.membership.topology import Topology
+from kvstore.cluster.protocol.messages import Settled
+from kvstore.cluster.repair.parts import Parts
+from kvstore.cluster.tasks import settle
+from kvstore.storage.record import Record
+
+
+class IntentChecker:
+    """Runs these checks for one node."""
+
+    def __init__(self, parts: Parts) -> None:
+        self._parts = parts
+        self._digest_reads = DigestReads(parts.context)
+
+    async def are_in_place(self, locked: Mapping[bytes, Settled], deadline_s: float) -> bool:
+        """Return True if every key still holds the record in `locked`. False means only that the check cannot tell."""
+        topology = self._parts.topology()
+        questions: list[tuple[int, bytes, Record | None]] = []
+        for key, outcome in locked.items():
+            slots = self._replicas_to_ask(key, outcome, topology)
+            if slots is None:
+                return False
+            questions += [(slot, key, outcome.record) for slot in slots]
+        if not questions:
+            return True
+        check = _Check(len(questions), deadline_s)
+        for slot, key, record in questions:
+            self._digest_reads.add(slot, key, record, check, topology.epoch)
+        return await check.result
+
+    def _replicas_to_ask(self, key: bytes, outcome: Settled, topology: Topology) -> list[int] | None:
+        """Return the peers that complete a majority, among those that acknowledged the intent; None if they cannot."""
+        own_slot, replicas, votes = self._parts.slot, topology.replicas_of(key), topology.votes_of(key)
+        own = self._parts.replica.vouched_for(key) if own_slot in replicas else None
+        is_here = own is not None and outcome.record is not None and own.ballot == outcome.record.ballot
+        counted = [own_slot] if is_here else []
+        peers: list[int] = []
+        for slot in replicas:
+            if votes(counted + peers) >= topology.majority:
+                return peers
+            if slot != own_slot and topology.name_of(slot) in outcome.replicas:
+                peers.append(slot)
+        return peers if votes(counted + peers) >= topology.majority else None
+
+
+class _Check:
+    """Counts the replies for one transaction. It implements digest_reads.Reading."""
+
+    def __init__(self, replies: int, deadline_s: float) -> None:
+        self.deadline_s = deadline_s
+        self.result: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
+        self._missing = replies
+
+    def agreed(self, record: Record | None, other: int) -> None:
+        self._missing -= 1
+        if not self._missing:
+            settle(self.result, True)
+
+    def start(self) -> None:
+        """End the check, because a replica holds another ballot or did not reply in time."""
+        settle(self.result, False)
