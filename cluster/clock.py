@@ -7,15 +7,11 @@ import time
 from pathlib import Path
 from typing import Protocol
 
-import structlog
-
 TEST_CLOCK = "KVSTORE_TEST_CLOCK"
 """The environment variable that names the file of a BentClock."""
 LOOK_AGAIN_S = 0.02
 """How often a BentClock reads its file."""
 _OFFSET = re.compile(r"[+-]?[0-9]{1,15}", re.ASCII)
-
-log = structlog.get_logger()
 
 
 class Clock(Protocol):
@@ -55,7 +51,10 @@ class BentClock:
         self._looked_s = float("-inf")
         self._offset_ms = 0
         self._garbled = ""
-        log.warning("the wall clock is bent for a test; never run a real cluster like this", file=str(file))
+        import structlog  # noqa: PLC0415 - clients use SystemClock, and structlog is slow to import
+
+        self._log = structlog.get_logger()
+        self._log.warning("the wall clock is bent for a test; never run a real cluster like this", file=str(file))
 
     def wall_ms(self) -> int:
         """Unix time in milliseconds, plus what the file says."""
@@ -76,11 +75,11 @@ class BentClock:
             text = ""
         if text and not _OFFSET.fullmatch(text):
             if text != self._garbled:
-                log.error("the file of the bent clock holds no milliseconds; the offset stays", text=text[:40])
+                self._log.error("the file of the bent clock holds no milliseconds; the offset stays", text=text[:40])
             self._garbled = text
             return
         self._garbled = ""
         offset_ms = int(text or "0")
         if offset_ms != self._offset_ms:
-            log.warning("the wall clock is bent anew", offset_ms=offset_ms, before_ms=self._offset_ms)
+            self._log.warning("the wall clock is bent anew", offset_ms=offset_ms, before_ms=self._offset_ms)
             self._offset_ms = offset_ms

@@ -11,7 +11,6 @@ from functools import lru_cache
 from typing import Any, TypeVar
 
 import msgspec
-from yarl import URL
 
 from kvstore import errors
 from kvstore.client.over_http.connections import NodeAnswer, hints
@@ -213,7 +212,7 @@ def fields_of(answer: NodeAnswer) -> Mapping[str, Any]:
         fields = answer.json()
         if isinstance(fields, dict) and ("code" in fields or "reasons" in fields):  # /readyz gives reasons
             return fields
-    return {"detail": f"{no_nodes_answer(answer)}{hints(URL(answer.endpoint))}."}
+    return {"detail": f"{no_nodes_answer(answer)}{hints(answer.endpoint)}."}
 
 
 def error_of_fields(status: int, fields: Mapping[str, Any], headers: Mapping[str, str], is_read: bool) -> KvstoreError:

@@ -7,6 +7,9 @@
 Connections are kept for the next request, looked at before they are used again, and each process's own: a server, or a
 proxy in between, closes what is idle, after some seconds and when it restarts. The event loop learns of that in its
 next turn, and a request that is sent before it is lost without anybody knowing what became of it.
+
+Requests to nodes use the plain connections in pipeline.py. aiohttp takes longer to import than a command takes to run,
+so it is loaded only for what those cannot send: see aiohttp_session.py.
 """
 
 from __future__ import annotations
@@ -16,6 +19,7 @@ import ctypes
 import os
 import select
 import socket
+import ssl
 import sys
 import weakref
 from collections.abc import Callable, Iterable, Mapping
@@ -23,21 +27,22 @@ from contextlib import AbstractAsyncContextManager, suppress
 from io import BytesIO
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any
+from urllib.parse import urlsplit
 
-import aiohttp
 import msgspec
-from yarl import URL
 
 from kvstore.addresses import parse_endpoints, without_user
 from kvstore.client.credentials import NOBODY, Credentials
-from kvstore.client.tls_faults import handshake_fault, tls_fault
+from kvstore.client.tls_faults import handshake_fault
 from kvstore.client.unpatched import unpatched
 from kvstore.errors import KvstoreError, NoNodeReachable, OutcomeUnknown, ReadFailed, ReadTimedOut
+from kvstore.shared_calls import Call
 
 if TYPE_CHECKING:
-    from aiohttp.client_reqrep import ClientRequest
-    from aiohttp.connector import Connection
-    from aiohttp.tracing import Trace
+    import aiohttp
+
+    from kvstore.client.over_http.aiohttp_session import AiohttpSession
+    from kvstore.client.over_http.pipeline import Pipeline
 
 CONNECT_TIMEOUT_S, CONNECT_TIMEOUT_AMONG_S = 1.0, 0.6
 """A node of a healthy network accepts within milliseconds; where there are others, the next is soon a better bet."""
@@ -55,12 +60,11 @@ NO_HTTP = (
     "nodes keep for their peers"
 )
 IF_NO_TLS = "if it speaks no TLS, write http:// in place of https://"
+CLOSED_AT_ONCE = "it closed the connection before anything was sent"
 _HUNG_UP = getattr(select, "POLLRDHUP", 0)  # Linux; elsewhere POLLHUP, which is always told, says nearly as much
 _PLAIN = {"Accept-Encoding": "identity"}  # a value's bytes come as they are
 
 _sockets: weakref.WeakSet[socket.socket] = weakref.WeakSet()
-_ends: weakref.WeakKeyDictionary[ClientRequest, asyncio.Future[None]] = weakref.WeakKeyDictionary()
-"""Of connections with TLS, by the first request on each."""
 
 
 class NodeAnswer(msgspec.Struct, frozen=True):
@@ -98,19 +102,17 @@ class Connections:
     def open(self) -> None:
         """On the loop that requests will run on. Anew for another, where that before has ended or is a parent's."""
         self._let_go()
-        self._session = aiohttp.ClientSession(
-            connector=_Connector(self.addresses),
-            cookie_jar=aiohttp.DummyCookieJar(),
-            auto_decompress=False,
-            middlewares=(_once,),
-        )
         self._loop = asyncio.get_running_loop()
-        self._others: list[Callable[[], None]] = []
-        self._let_go = weakref.finalize(self, _let_go, self._session, self._others, self._loop, os.getpid())
+        self._pools = _Pools()
+        self._let_go = weakref.finalize(self, _let_go, self._pools, self._loop, os.getpid())
 
     def adopt(self, close: Callable[[], None]) -> None:
         """Tie other connections to these: `close` is called with them, and kept alive in a forked child as they are."""
-        self._others.append(close)
+        self._pools.others.append(close)
+
+    def send_through(self, pipeline: Pipeline) -> None:
+        """Let ask() use this pipeline for every request that it can send."""
+        self._pools.pipeline = pipeline
 
     @property
     def are_of_this_loop(self) -> bool:
@@ -120,9 +122,11 @@ class Connections:
     async def close(self) -> None:
         """Closes them; requests under way fail."""
         if self.are_of_this_loop:
-            for close in self._others:
+            self._pools.is_closed = True
+            for close in self._pools.others:
                 close()
-            await self._session.close()
+            if self._pools.session is not None:
+                await self._pools.session.close()
         else:
             self._let_go()
 
@@ -144,20 +148,23 @@ class Connections:
         """Sends one request, once. target: path and query, percent-encoded. Raises what stands above."""
         # Half, so that a connection which does not come about is never taken for an answer that does not.
         connect_s = CONNECT_TIMEOUT_S if len(self.endpoints) == 1 else CONNECT_TIMEOUT_AMONG_S
-        limits = aiohttp.ClientTimeout(total=timeout_s, sock_connect=min(connect_s, timeout_s / 2))
+        connect_s = min(connect_s, timeout_s / 2)
+        call = Call(method, target, self._headers(endpoint, headers, with_token), body)
+        pipeline = self._pools.pipeline
         try:
-            async with self.request(endpoint, method, target, limits, headers, body, with_token) as response:
-                return NodeAnswer(response.status, response.headers, await response.read(), endpoint)
+            if pipeline is not None and self.takes_token(endpoint) and _is_plain(call):
+                return await pipeline.ask(endpoint, call, timeout_s, connect_s)
+            return await self._session().ask(endpoint, self._urls.get(endpoint, endpoint), call, timeout_s, connect_s)
         except TimeoutError as error:
             why = f"no answer within {timeout_s:.2g} s"
             raise ReadTimedOut(why) if method in READS else OutcomeUnknown(why) from error
-        except aiohttp.ClientError as error:
-            raise lost(method, str(error) or type(error).__name__) from error
 
     def stream(
         self, endpoint: str, target: str, headers: Mapping[str, str], silence_s: float
     ) -> AbstractAsyncContextManager[aiohttp.ClientResponse]:
         """A GET whose answer has no end. Raises what aiohttp does, too."""
+        import aiohttp  # noqa: PLC0415 - slow to import
+
         limits = aiohttp.ClientTimeout(sock_connect=CONNECT_TIMEOUT_S, sock_read=silence_s)
         return self.request(endpoint, "GET", target, limits, headers, b"", with_token=True)
 
@@ -172,17 +179,39 @@ class Connections:
         with_token: bool,
     ) -> AbstractAsyncContextManager[aiohttp.ClientResponse]:
         """Any request, once, whose answer the caller reads. Raises what aiohttp does, too."""
-        url = self._urls.get(endpoint, endpoint)
+        url = self._urls.get(endpoint, endpoint) + target
+        return self._session().request(method, url, limits, self._headers(endpoint, headers, with_token), body)
+
+    def _headers(self, endpoint: str, headers: Mapping[str, str], with_token: bool) -> dict[str, str]:
         who = self.credentials.headers() if with_token and self.takes_token(endpoint) else {}
-        return self._session.request(
-            method,
-            URL(url + target, encoded=True),
-            headers={**_PLAIN, **who, **current_trace(), **headers},
-            ssl=self.credentials.context() if url.startswith("https:") else True,
-            data=body or None,
-            timeout=limits,
-            allow_redirects=False,
-        )
+        return {**_PLAIN, **who, **current_trace(), **headers}
+
+    def _session(self) -> AiohttpSession:
+        """Return the aiohttp session, which is created on first use. Raises RuntimeError after close()."""
+        if self._pools.is_closed:
+            raise RuntimeError("this client is closed")
+        if self._pools.session is None:
+            from kvstore.client.over_http.aiohttp_session import AiohttpSession  # noqa: PLC0415 - slow to import
+
+            self._pools.session = AiohttpSession(self.credentials)
+        return self._pools.session
+
+
+class _Pools:
+    """The connection pools of one event loop. They are a separate object so that a finalizer can hold them."""
+
+    def __init__(self) -> None:
+        self.pipeline: Pipeline | None = None
+        self.session: AiohttpSession | None = None
+        self.others: list[Callable[[], None]] = []
+        """The functions that close the adopted connections."""
+        self.is_closed = False
+
+
+def _is_plain(call: Call) -> bool:
+    """Return True if the request can be written without escaping or checks, and its response has the usual framing."""
+    text = "".join([call.target, *call.headers.values()])
+    return call.method != "HEAD" and text.isascii() and text.isprintable() and " " not in call.target
 
 
 def current_trace() -> dict[str, str]:
@@ -200,88 +229,6 @@ def lost(method: str, why: str) -> KvstoreError:
     return ReadFailed(why) if method in READS else OutcomeUnknown(why)
 
 
-async def _once(request: aiohttp.ClientRequest, handler: aiohttp.ClientHandlerType) -> aiohttp.ClientResponse:
-    """Keeps aiohttp from sending a PUT or DELETE a second time when a kept-alive connection breaks under it."""
-    try:
-        return await handler(request)
-    except aiohttp.ClientSSLError as error:
-        raise NoNodeReachable(handshake_fault(error.__cause__) + hints(request.url), is_lasting=True) from error
-    except aiohttp.ClientConnectorError as error:
-        raise NoNodeReachable(why_not_connected(error, request.url)) from error
-    except aiohttp.ConnectionTimeoutError as error:
-        if_plain = f"; {IF_NO_TLS}" if request.is_ssl() else ""
-        raise NoNodeReachable(f"not connected in time{if_plain}{hints(request.url)}") from error
-    except TimeoutError:  # an OSError too, but ask() knows the time that was given
-        raise
-    except aiohttp.ClientResponseError as error:
-        raise lost(request.method, NO_HTTP) from error
-    except (aiohttp.ClientError, OSError) as error:
-        if fault := tls_fault(error) or await _alert_after(request):
-            raise NoNodeReachable(fault, is_lasting=True) from error
-        raise lost(request.method, str(error) or type(error).__name__) from error
-
-
-async def _alert_after(request: ClientRequest) -> str | None:
-    """Why TLS was refused, where all that aiohttp tells is that a body could not be written."""
-    if (end := _ends.get(request)) is None:
-        return None
-    await asyncio.wait([end], timeout=LAST_WORD_S)
-    return tls_fault(end.exception()) if end.done() and not end.cancelled() else None
-
-
-class _Connector(aiohttp.TCPConnector):
-    """Makes connections, and keeps them for a while."""
-
-    def __init__(self, addresses: dict[str, Any]) -> None:
-        super().__init__(limit=0, keepalive_timeout=KEPT_S, socket_factory=self._new_socket)
-        self._addresses = addresses
-        self._unused: set[int] = set()
-        """Sockets, by their numbers, that nothing was sent on yet."""
-
-    async def connect(self, req: ClientRequest, traces: list[Trace], timeout: aiohttp.ClientTimeout) -> Connection:
-        """A connection whose other end is there, as far as this end can know. Raises NoNodeReachable."""
-        while True:
-            try:
-                connection = await super().connect(req, traces, timeout)
-            except RuntimeError as error:  # the interpreter is about to end, and looks up no names any more
-                raise NoNodeReachable(str(error)) from error
-            if connection.transport is None or connection.transport.is_closing():
-                raise await _hung_up(connection)
-            number = connection.transport.get_extra_info("socket").fileno()
-            is_new = number in self._unused
-            self._unused.discard(number)
-            # Of a new connection something may be heard before anything is said: it is no node's, and is told as such.
-            if not is_unusable(number, is_new):
-                if is_new and req.is_ssl() and connection.protocol is not None and (end := connection.protocol.closed):
-                    end.add_done_callback(lambda done: done.cancelled() or done.exception())  # or asyncio logs it
-                    _ends[req] = end
-                if address := connection.transport.get_extra_info("peername"):
-                    self._addresses[str(req.url.origin())] = address
-                return connection
-            if is_new:
-                raise await _hung_up(connection)
-            connection.close()
-
-    def _new_socket(self, address: aiohttp.AddrInfoType) -> socket.socket:
-        made = kept_alive_socket(address)
-        self._unused.add(made.fileno())
-        return made
-
-
-async def _hung_up(connection: Connection) -> NoNodeReachable:
-    """Of a new connection that the other end has closed. Its last word may be an alert of TLS, which says why."""
-    assert connection.protocol is not None
-    try:
-        async with asyncio.timeout(LAST_WORD_S):
-            await connection.protocol.read()
-    except (aiohttp.ClientError, aiohttp.EofStream, OSError) as error:
-        if fault := tls_fault(error):
-            return NoNodeReachable(fault, is_lasting=True)
-    finally:
-        connection.close()
-    return NoNodeReachable("it closed the connection before anything was sent", is_there=True)
-
-
 def kept_alive_socket(address: aiohttp.AddrInfoType) -> socket.socket:
     """A socket by which the system asks now and then whether the other end is still there."""
     family, kind, protocol = address[:3]
@@ -297,41 +244,51 @@ def kept_alive_socket(address: aiohttp.AddrInfoType) -> socket.socket:
 # -- wrong addresses, which a newcomer's first errors are --------------------------------------------------------------
 
 
-def why_not_connected(error: aiohttp.ClientConnectorError, url: URL) -> str:
-    """Why no connection came about, and what may be wrong with the address."""
-    if url.scheme == "https" and isinstance(error.os_error, ConnectionResetError):
+def not_connected(error: BaseException, endpoint: str) -> NoNodeReachable:
+    """Return the error that explains why a connection failed, and what may be wrong with the address."""
+    url, number = urlsplit(endpoint), getattr(error, "errno", None)
+    if isinstance(error, ssl.SSLError):
+        return NoNodeReachable(handshake_fault(error) + hints(endpoint), is_lasting=True)
+    if isinstance(error, TimeoutError):
+        why = f"not connected in time; {IF_NO_TLS}" if url.scheme == "https" else "not connected in time"
+    elif url.scheme == "https" and isinstance(error, ConnectionResetError):
         why = f"it hung up in the TLS handshake; {IF_NO_TLS}"
-    elif isinstance(error, aiohttp.ClientConnectorDNSError) or isinstance(error.os_error, socket.gaierror):
-        why = f"no address is known for the name {error.host!r}"
-    elif getattr(error.os_error, "winerror", None):  # os.strerror does not know the socket errors of Windows
-        why = str(error.os_error.strerror)
+    elif isinstance(error, socket.gaierror | UnicodeError):  # UnicodeError: a part of the name is empty or too long.
+        why = f"no address is known for the name {url.hostname!r}"
+    elif isinstance(error, OSError) and getattr(error, "winerror", None):  # os.strerror lacks Windows's socket errors.
+        why = str(error.strerror)
     else:
-        why = os.strerror(error.errno) if error.errno else str(error)
-    return why + hints(url)
+        why = os.strerror(number) if number else str(error)
+    return NoNodeReachable(why + hints(endpoint))
 
 
-def hints(url: URL) -> str:
+def hints(endpoint: str) -> str:
     """What may be wrong with an address at which no node was found."""
-    if url.explicit_port is None:
-        return f"; no port was given, so {url.port} was asked, and a node's is {NODES_PORT} unless it was told another"
+    if urlsplit(endpoint).port is None:
+        port = port_of(endpoint)
+        return f"; no port was given, so {port} was asked, and a node's is {NODES_PORT} unless it was told another"
     return ""
+
+
+def port_of(endpoint: str) -> int:
+    """Return the endpoint's port, or the default port of its scheme."""
+    url = urlsplit(endpoint)
+    return url.port or (443 if url.scheme == "https" else 80)
 
 
 # ----------------------------------------------------------------------------------------------------------------------
 
 
-def _let_go(
-    session: aiohttp.ClientSession, others: list[Callable[[], None]], loop: asyncio.AbstractEventLoop, pid: int
-) -> None:
-    """Of a session that nobody closed, or whose event loop has ended; pid: the process that made it."""
-    connector = session.connector
+def _let_go(pools: _Pools, loop: asyncio.AbstractEventLoop, pid: int) -> None:
+    """Release pools that nobody closed, or whose event loop has ended. pid is the process that created them."""
     if pid != os.getpid():
-        # What it would do at its end, it would do to the parent's event loop, which shares its epoll with us.
-        ctypes.pythonapi.Py_IncRef(ctypes.py_object((session, others)))
-    elif connector is not None and not loop.is_running():
-        session.detach()
-        connector.__exit__()
-        for close in others:
+        # What they would do at their end, they would do to the parent's event loop, which shares its epoll with us.
+        ctypes.pythonapi.Py_IncRef(ctypes.py_object(pools))
+    elif not pools.is_closed and not loop.is_running():
+        pools.is_closed = True
+        if pools.session is not None:
+            pools.session.close_without_loop()
+        for close in pools.others:
             with suppress(RuntimeError):  # The loop may be closed already.
                 close()
 

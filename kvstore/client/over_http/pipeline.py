@@ -1,9 +1,9 @@
 """Sends short requests cheaply, and lets those that wait at the same moment share one HTTP request.
 
-A general HTTP client costs more processor time per request than a node does. So once an endpoint has answered as a
-node, short requests to it use the plain connections here: no task and no timer per request. Everything that this module
-cannot send, including a request for which no connection comes about, goes through aiohttp (connections.py), which
-also explains connection errors.
+A general HTTP client costs more processor time per request than a node does, and is slow to import. So requests use the
+plain connections here. Once an endpoint has answered as a node, short requests to it use send(), which needs no task
+and no timer per request. All others use ask(), as does a request for which send() got no connection: ask() resolves
+the host name again and explains connection errors.
 
 A lone request is written at once. Others are collected until the end of the event loop's iteration, and sent together
 as POST /v1/calls (kvstore/shared_calls.py).
@@ -13,19 +13,24 @@ from __future__ import annotations
 
 import asyncio
 import socket
+import sys
 from collections import defaultdict
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from enum import Enum
-from typing import cast
+from ipaddress import ip_address
+from typing import Any, cast
 from urllib.parse import urlsplit
 
+import aiohappyeyeballs
 import msgspec
 
 from kvstore import shared_calls
 from kvstore.client.over_http import connections
 from kvstore.client.over_http.connections import KEPT_S, Connections, NodeAnswer
 from kvstore.client.over_http.response_parser import ResponseParser, parse_headers
-from kvstore.errors import KvstoreError
+from kvstore.client.tls_faults import tls_fault
+from kvstore.errors import KvstoreError, NoNodeReachable
 from kvstore.paths import CALLS
 from kvstore.shared_calls import Call, CallResponse
 
@@ -35,6 +40,8 @@ SLOW_S = 0.05
 """After this time the caller is woken, so that it can watch the deadline and ask other nodes."""
 UNSHARED_S = 30.0
 """How long calls go alone to an endpoint that refused a shared request, as a proxy in front of a node may."""
+NEXT_ADDRESS_S = 0.25
+"""When a host name has several addresses, the next is tried in parallel after this time (RFC 8305)."""
 _JSON = {"Content-Type": "application/json"}
 _encode = msgspec.json.Encoder().encode
 _decode_lines = msgspec.json.Decoder(CallResponse).decode_lines
@@ -51,7 +58,7 @@ class Pending(Enum):
 
 Result = NodeAnswer | KvstoreError | Pending
 OnResponse = Callable[[str, Mapping[str, str], float], None]
-"""Called with the endpoint, the headers and the duration of each HTTP response that was not streamed."""
+"""Called with the endpoint, the headers and the duration of each HTTP response to send() that was not streamed."""
 
 
 class Exchange:
@@ -90,6 +97,7 @@ class Pipeline:
         self._unshared_until_s: dict[str, float] = {}
         self._sweep_timer: asyncio.TimerHandle | None = None
         self._is_sweep_soon = self._was_shared = self.is_closed = False
+        general.send_through(self)
 
     def send(self, endpoint: str, call: Call) -> Exchange:
         """Send the request now, or with others at the end of this iteration of the event loop."""
@@ -104,6 +112,31 @@ class Pipeline:
         if not self._is_sweep_soon:
             self._sweep_in(SLOW_S)
         return exchange
+
+    async def ask(self, endpoint: str, call: Call, timeout_s: float, connect_s: float) -> NodeAnswer:
+        """Send one request by itself, with exactly the call's headers, and wait for the response.
+
+        Raises TimeoutError if the request was sent and no response came in time, RuntimeError if the pipeline is
+        closed, and the errors that connections.py describes.
+        """
+        if self.is_closed:
+            raise RuntimeError("this client is closed")
+        end_s = self.loop.time() + timeout_s
+        connection = self._take_idle(endpoint) or await self._connect_by_name(endpoint, end_s, connect_s)
+        exchange = Exchange(endpoint, call, self.loop.create_future())
+        self._busy.add(connection)
+        connection.write([exchange], {}, is_reported=False)
+        if not self._is_sweep_soon:
+            self._sweep_in(SLOW_S)
+        try:
+            async with asyncio.timeout_at(end_s):
+                while isinstance(result := await exchange.result, Pending):
+                    pass
+        finally:
+            exchange.abandon()
+        if isinstance(result, KvstoreError):
+            raise result
+        return result
 
     def close(self) -> None:
         """Close all connections. Requests in progress fail."""
@@ -142,14 +175,19 @@ class Pipeline:
             for first in range(0, len(exchanges), SHARED_MAX):
                 self._start(endpoint, exchanges[first : first + SHARED_MAX])
 
-    def _start(self, endpoint: str, exchanges: list[Exchange]) -> None:
+    def _take_idle(self, endpoint: str) -> _Connection | None:
         idle = self._idle[endpoint]
         while idle:
             connection = idle.pop()
             if connection.is_usable():
-                self._write(connection, exchanges)
-                return
+                return connection
             connection.close("it was idle for too long")
+        return None
+
+    def _start(self, endpoint: str, exchanges: list[Exchange]) -> None:
+        if (connection := self._take_idle(endpoint)) is not None:
+            self._write(connection, exchanges)
+            return
         if self.is_closed:
             _resolve_all(exchanges, Pending.NOT_SENT)
             return
@@ -170,12 +208,41 @@ class Pipeline:
         _resolve_all(exchanges, Pending.NOT_SENT)
 
     async def _open(self, endpoint: str) -> _Connection:
-        url, address = urlsplit(endpoint), self._addresses[endpoint]
+        address = self._addresses[endpoint]
         family = socket.AF_INET6 if len(address) == 4 else socket.AF_INET
         made = connections.kept_alive_socket((family, socket.SOCK_STREAM, socket.IPPROTO_TCP, "", address))
         try:
             made.setblocking(False)
             await self.loop.sock_connect(made, address)
+        except BaseException:
+            made.close()
+            raise
+        return await self._connection_over(made, endpoint)
+
+    async def _connect_by_name(self, endpoint: str, end_s: float, connect_s: float) -> _Connection:
+        """Resolve the host name, connect, and remember the address. Raises NoNodeReachable and RuntimeError."""
+        try:
+            async with asyncio.timeout_at(end_s):
+                addresses = await _addresses_of(endpoint)
+                async with asyncio.timeout(connect_s):
+                    made = await aiohappyeyeballs.start_connection(
+                        addresses, happy_eyeballs_delay=NEXT_ADDRESS_S, socket_factory=connections.kept_alive_socket
+                    )
+                    connection = await self._connection_over(made, endpoint)
+        except (OSError, UnicodeError, RuntimeError) as error:  # RuntimeError: the interpreter is about to exit.
+            raise connections.not_connected(error, endpoint) from error
+        if self.is_closed:
+            connection.close("the client was closed")
+            raise RuntimeError("this client is closed")
+        if not connection.is_usable():
+            raise await connection.why_closed_at_once()
+        with suppress(OSError):  # The other end may have reset the connection just now.
+            self._addresses[endpoint] = made.getpeername()
+        return connection
+
+    async def _connection_over(self, made: socket.socket, endpoint: str) -> _Connection:
+        url = urlsplit(endpoint)
+        try:
             context = self._credentials.context() if url.scheme == "https" else None
         except BaseException:
             made.close()
@@ -222,6 +289,16 @@ class Pipeline:
             self._sweep_in(KEPT_S)
 
 
+async def _addresses_of(endpoint: str) -> list[Any]:
+    """Return what getaddrinfo does for the endpoint. An IP address needs no lookup, and thus no thread."""
+    host, port = urlsplit(endpoint).hostname or "", connections.port_of(endpoint)
+    with suppress(ValueError):
+        family = socket.AF_INET if ip_address(host).version == 4 else socket.AF_INET6
+        return [(family, socket.SOCK_STREAM, socket.IPPROTO_TCP, "", (host, port))]
+    flags = 0 if sys.platform == "win32" else socket.AI_ADDRCONFIG  # With it, an offline Windows finds no localhost.
+    return await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=flags)
+
+
 def _resolve_all(exchanges: list[Exchange], result: Result) -> None:
     for exchange in exchanges:
         exchange.resolve(result)
@@ -238,7 +315,9 @@ class _Connection(asyncio.Protocol):
         self._exchanges: list[Exchange] = []
         self._parser = ResponseParser()
         self._partial_line = b""
-        self._is_new = True
+        self._is_new = self._is_reported = True
+        self._tls_fault: asyncio.Future[str | None] = pipeline.loop.create_future()
+        """Completes when the connection is lost, with the reason if the other end refused the TLS handshake."""
         self.used_s = pipeline.loop.time()
         self.is_slow = False
 
@@ -247,8 +326,19 @@ class _Connection(asyncio.Protocol):
         is_fresh = self._pipeline.loop.time() - self.used_s < KEPT_S and not self._transport.is_closing()
         return is_fresh and not connections.is_unusable(self._number, self._is_new)
 
-    def write(self, exchanges: list[Exchange], credentials: Mapping[str, str]) -> None:
-        """Send one call as an ordinary request, or several as a shared one."""
+    async def why_closed_at_once(self) -> NoNodeReachable:
+        """Close a new connection that the other end has closed, and return the error. A TLS alert may say why."""
+        try:
+            await asyncio.wait([self._tls_fault], timeout=connections.LAST_WORD_S)
+        finally:
+            self.close(connections.CLOSED_AT_ONCE)
+        if self._tls_fault.done() and (fault := self._tls_fault.result()):
+            return NoNodeReachable(fault, is_lasting=True)
+        return NoNodeReachable(connections.CLOSED_AT_ONCE, is_there=True)
+
+    def write(self, exchanges: list[Exchange], credentials: Mapping[str, str], *, is_reported: bool = True) -> None:
+        """Send one call as an ordinary request, or several as a shared one. is_reported: pass it to on_response."""
+        self._is_reported = is_reported
         call = exchanges[0].call
         if len(exchanges) > 1:
             call = Call("POST", CALLS, _JSON, _encode([exchange.call for exchange in exchanges]))
@@ -288,6 +378,9 @@ class _Connection(asyncio.Protocol):
 
     def connection_lost(self, error: Exception | None) -> None:
         """Fail the calls that have no response."""
+        self._tls_fault.set_result(fault := tls_fault(error))
+        if fault:  # In TLS 1.3, the refusal of a client certificate arrives after the request has been written.
+            _resolve_all(self._exchanges, NoNodeReachable(fault, is_lasting=True))
         if self._exchanges and error is None:
             self._parser.feed_eof()
             self.data_received(b"")
@@ -332,10 +425,10 @@ class _Connection(asyncio.Protocol):
             _resolve_all(exchanges, Pending.NOT_SENT)
         else:
             _resolve_all(exchanges, NodeAnswer(parser.status, parser.headers, b"".join(parser.body), self.endpoint))
-        if not (is_shared and "Transfer-Encoding" in parser.headers):
+        if self._is_reported and not (is_shared and "Transfer-Encoding" in parser.headers):
             pipeline.on_response(self.endpoint, parser.headers, now_s - self.used_s)
         self._exchanges, self.used_s = [], now_s
-        if parser.is_reusable and not pipeline.is_closed:
+        if parser.is_reusable and not (pipeline.is_closed or self._transport.get_write_buffer_size()):
             pipeline.released(self, is_reusable=True)
-        else:
+        else:  # A response may arrive before a large request has been written completely.
             self.close("the response ended the connection")

@@ -37,6 +37,8 @@ class ResponseParser:
         while not self.status:
             head, separator, rest = data.partition(b"\r\n\r\n")
             if not separator:
+                if not b"HTTP/1.".startswith(data[:7]):  # Another protocol may never send an empty line.
+                    raise ValueError("the response is not HTTP/1")
                 self._keep(data)
                 return
             self._parse_head(head.decode("utf-8", "surrogateescape"))

@@ -19,7 +19,7 @@ from kvstore.addresses import parse_endpoints
 from kvstore.client import values
 from kvstore.client.credentials import NOBODY, Credentials
 from kvstore.client.events import News
-from kvstore.client.over_http import answers, sessions, watching
+from kvstore.client.over_http import answers, sessions
 from kvstore.client.over_http.answers import Reader, Result, error_of_fields
 from kvstore.client.over_http.connections import NodeAnswer
 from kvstore.client.over_http.locks import HttpLocks
@@ -158,6 +158,8 @@ class HttpStore:
 
     def changes(self, prefix: str, after: str | None, *, with_values: bool) -> AsyncGenerator[News]:
         """From one node after the other."""
+        from kvstore.client.over_http import watching  # noqa: PLC0415 - it needs aiohttp, which is slow to import
+
         return watching.changes(self._nodes, prefix, after, with_values, self.timeout_s)
 
     async def batch(self, operations: Sequence[values.Operation], terms: Terms) -> Results:
