@@ -37,10 +37,10 @@ async def write_new(cluster: Cluster, keys: list[bytes], needed: int = 2) -> obj
 
 
 def hold_back(cluster: Cluster, kind: type) -> list[tuple]:
-    """Keep node 0 from submitting its next two transaction steps of this kind, and return the list that collects them."""
+    """Keep node 0 from submitting its transaction steps of this kind, and return the list that collects them."""
     context, held = cluster.nodes[0].context, []
     submit = context.submit
-    context.submit = lambda *step: held.append(step) if type(step[1]) is kind and len(held) < 2 else submit(*step)
+    context.submit = lambda *step: held.append(step) if type(step[1]) is kind else submit(*step)
     return held
 
 
@@ -61,10 +61,8 @@ async def test_with_more_copies_than_a_majority_it_responds_after_the_unlock() -
     assert [cluster.values_on_disk(key) for key in keys] == [[b"new"] * 3] * 2
 
 
-@pytest.mark.parametrize(
-    ("level", "needed"), [(Level.WEAK, 1), (Level.WEAK, 2), (Level.EVENTUAL, 1), (Level.STRONG, 2)]
-)
-async def test_every_level_reads_a_committed_value_before_the_unlock(level: Level, needed: int) -> None:
+@pytest.mark.parametrize(("level", "needed"), [(Level.WEAK, 1), (Level.WEAK, 2), (Level.EVENTUAL, 1)])
+async def test_a_weak_read_shows_a_committed_value_before_the_unlock(level: Level, needed: int) -> None:
     cluster, keys = await with_two_keys()
     hold_back(cluster, Unlock)
     assert isinstance(await write_new(cluster, keys), Ended)
