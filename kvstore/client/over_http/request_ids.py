@@ -48,6 +48,8 @@ class RequestIds:
     def __init__(self) -> None:
         self._clock = SystemClock()
         self._readings: dict[str, _Reading] = {}
+        self._without_ids: set[str] = set()
+        """The endpoints whose last response had no time, because they do not support request ids."""
         self._series = Series()
 
     def note_time(self, endpoint: str, headers: Mapping[str, str], took_s: float) -> None:
@@ -55,22 +57,30 @@ class RequestIds:
         text = headers.get(request_ids.CLUSTER_TIME, "")
         if not (len(text) == 13 and text.isascii() and text.isdigit()):
             self._readings.pop(endpoint, None)
+            self._without_ids.add(endpoint)
         elif took_s <= SAMPLE_S_MAX:
+            self._without_ids.discard(endpoint)
             self._readings[endpoint] = _Reading(int(text), self._clock.wall_ms(), self._clock.monotonic_s())
 
     def is_current_node(self, endpoint: str) -> bool:
         """Return True if the last response from there came from a node of a cluster that supports request ids."""
         return endpoint in self._readings
 
-    def issue(self, endpoint: str) -> Issued | None:
-        """Return a new id, or None if that node has not yet shown its clock and its support for ids."""
+    def needs_time(self, endpoint: str) -> bool:
+        """Return True if the node may support request ids, but its clock is not known or was read too long ago."""
+        return endpoint not in self._without_ids and self._node_ms(endpoint) is None
+
+    def _node_ms(self, endpoint: str) -> int | None:
         if (reading := self._readings.get(endpoint)) is None:
             return None
         passed_s = self._clock.monotonic_s() - reading.monotonic_s
         has_slept = abs(self._clock.wall_ms() - reading.wall_ms - passed_s * 1000) > STEP_MS_MAX
-        if passed_s > VALID_S or has_slept:
+        return None if passed_s > VALID_S or has_slept else reading.node_ms + int(passed_s * 1000)
+
+    def issue(self, endpoint: str) -> Issued | None:
+        """Return a new id, or None if that node has not yet shown its clock and its support for ids."""
+        if (now_ms := self._node_ms(endpoint)) is None:
             return None
-        now_ms = reading.node_ms + int(passed_s * 1000)
         if now_ms < self._series.created_ms - STEP_MS_MAX:  # Times never decrease within a series.
             self._series = Series()
         series = self._series

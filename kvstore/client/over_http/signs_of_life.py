@@ -49,7 +49,7 @@ class SignsOfLife:
 
     def __init__(self, ask: Ask) -> None:
         self._nodes: defaultdict[str, _Node] = defaultdict(_Node)
-        self._ask = ask
+        self._ask, self._now_s = ask, asyncio.get_running_loop().time
         self._is_closed = False
 
     async def close(self) -> None:
@@ -63,11 +63,11 @@ class SignsOfLife:
     def heard(self, endpoint: str) -> None:
         """It has answered."""
         node = self._nodes[endpoint]
-        node.heard_s, node.patience_s = asyncio.get_running_loop().time(), SILENT_S
+        node.heard_s, node.patience_s = self._now_s(), SILENT_S
 
     def was_just_heard(self, endpoint: str) -> bool:
         """Return True if the node has answered so recently that it need not be probed."""
-        return asyncio.get_running_loop().time() - self._nodes[endpoint].heard_s < QUIET_S
+        return self._now_s() - self._nodes[endpoint].heard_s < QUIET_S
 
     async def why_silent(self, endpoint: str, on_doubt: Callable[[], None] | None = None) -> str | None:
         """None when there is a sign of life of it, from just now. on_doubt: called if that takes longer than usual.
@@ -77,11 +77,7 @@ class SignsOfLife:
         node, now_s = self._nodes[endpoint], asyncio.get_running_loop().time
         if now_s() - node.heard_s < QUIET_S:
             return None
-        if self._is_closed:
-            raise RuntimeError("this client is closed")
-        if node.looking is None:  # one question serves all who want to know
-            node.looking = asyncio.create_task(self._look(endpoint, node))  # noqa: TID251 - held here until it ends
-        looking = node.looking
+        looking = self._shared_probe(endpoint)
         while on_doubt is not None and not looking.done():
             doubt_s = min(max(DOUBT_S, 2 * node.took_s), DOUBT_S_MAX)
             late_s = now_s() + doubt_s + LATE_S
@@ -91,6 +87,19 @@ class SignsOfLife:
                 break
         await asyncio.wait([looking])  # neither ends the other: who is not cancelled must not be told that it was
         return "the client was closed" if looking.cancelled() else looking.result()
+
+    async def probe(self, endpoint: str, timeout_s: float) -> None:
+        """Send a probe, and wait until it ends or the timeout passes. Raises RuntimeError if the client is closed."""
+        await asyncio.wait([self._shared_probe(endpoint)], timeout=timeout_s)
+
+    def _shared_probe(self, endpoint: str) -> asyncio.Task[str | None]:
+        """Return the probe of this endpoint that is in progress, or start one."""
+        if self._is_closed:
+            raise RuntimeError("this client is closed")
+        node = self._nodes[endpoint]
+        if node.looking is None:
+            node.looking = asyncio.create_task(self._look(endpoint, node))  # noqa: TID251 - held here until it ends
+        return node.looking
 
     @asynccontextmanager
     async def watched(self, endpoint: str, on_doubt: Callable[[], None] | None = None) -> AsyncIterator[None]:

@@ -15,7 +15,8 @@ import orjson
 from kvstore.client.events import Event, News
 from kvstore.client.over_http.answers import error_of_fields, fields_of
 from kvstore.client.over_http.connections import NodeAnswer
-from kvstore.client.over_http.nodes import FIRST_PAUSE_S, LONGEST_PAUSE_S, Nodes
+from kvstore.client.over_http.nodes import Nodes
+from kvstore.client.over_http.retry_policy import FIRST_PAUSE_S, LONGEST_PAUSE_S
 from kvstore.errors import KvstoreError, NoNodeReachable, NotAllowed, ReadFailed, Unavailable
 from kvstore.paths import EVENT_STREAM, WATCH
 

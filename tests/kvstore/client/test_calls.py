@@ -12,6 +12,7 @@ import pytest
 
 import kvstore
 from kvstore.client.asynchronous import AsyncClient
+from kvstore.client.over_http import attempts, retry_policy
 from kvstore.client.over_http import nodes as asking
 from kvstore.durations import seconds_of
 from kvstore.errors import KvstoreError
@@ -199,7 +200,7 @@ async def test_a_read_is_asked_anywhere(deed: Deed) -> None:
 
 
 async def test_a_read_does_not_wait_for_who_is_silent(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(asking, "QUIET_S", 0.3)
+    monkeypatch.setattr(attempts, "QUIET_S", 0.3)
     silent, other = Node(KeepsSilent()), Node(VALUE)
     async with nodes(silent, other) as urls, kvstore.connect(urls) as client:
         assert await client.get("k") is not None
@@ -444,7 +445,7 @@ async def test_a_wait_that_breaks_off_is_begun_again() -> None:
 
 @pytest.mark.parametrize("wait", [0.3, 60])
 async def test_a_wait_that_never_comes_about_is_unknown_soon(monkeypatch: pytest.MonkeyPatch, wait: float) -> None:
-    monkeypatch.setattr(asking, "TIMEOUT_S", 0.5)
+    monkeypatch.setattr(retry_policy, "TIMEOUT_S", 0.5)
     async with nodes(Node(HangsUp())) as urls, kvstore.connect(urls, timeout=0.1) as client:
         began = time.monotonic()
         with pytest.raises(kvstore.OutcomeUnknown):

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from kvstore.client.over_http import connections, nodes
+from kvstore.client.over_http import attempts, connections
 from kvstore.client.over_http.connections import NodeAnswer
 from kvstore.client.over_http.nodes import Nodes, Request
 from kvstore.client.over_http.signs_of_life import SignsOfLife
@@ -94,7 +94,7 @@ async def test_a_write_whose_connection_broke_is_never_sent_again(method: str) -
 
 
 async def test_a_read_goes_on_to_the_next_node_when_one_is_silent(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(nodes, "QUIET_S", 0.1)
+    monkeypatch.setattr(attempts, "QUIET_S", 0.1)
     async with scripted(b"", b"") as silent, scripted(OK, OK) as other, Once([silent.url, other.url]) as client:
         began = time.monotonic()
         for _ in range(2):
@@ -104,7 +104,7 @@ async def test_a_read_goes_on_to_the_next_node_when_one_is_silent(monkeypatch: p
 
 
 async def test_who_was_silent_may_still_be_the_first_to_answer(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(nodes, "QUIET_S", 0.05)
+    monkeypatch.setattr(attempts, "QUIET_S", 0.05)
     is_second_asked = asyncio.Event()
 
     async def slow(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -125,7 +125,7 @@ async def test_who_was_silent_may_still_be_the_first_to_answer(monkeypatch: pyte
 
 
 async def test_one_time_holds_for_all_nodes_together(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(nodes, "QUIET_S", 0.1)
+    monkeypatch.setattr(attempts, "QUIET_S", 0.1)
     async with scripted(b"") as first, scripted(b"") as second, Once([first.url, second.url]) as client:
         began = time.monotonic()
         with pytest.raises(ReadTimedOut, match="no answer within"):
