@@ -25,6 +25,9 @@ GATHER_S_MAX = 0.016
 """How long rows wait for more of their kind, on a loop that is busy all that time."""
 GATHER_ROWS_MAX = 256
 """What is as large has company enough."""
+QUIET_ROWS_MAX = 3
+"""While transactions are this small, few clients are writing, and a transaction starts without waiting for more."""
+_NO_BATCH = Batch()
 Result = TypeVar("Result")
 
 
@@ -44,10 +47,10 @@ class GroupCommit:
         """Why the batch under way waits: for room on the disk, or for another program."""
         self.gathering = 1
         """The ticket of whatever is put now."""
-        self.timed: Callable[[], AbstractContextManager[None]] = nullcontext
+        self.timed: AbstractContextManager[None] = nullcontext()
         """Entered for as long as each commit takes."""
         self._pending = Batch()
-        self._under_way = Batch()
+        self._under_way = _NO_BATCH
         self._callbacks: dict[int, list[Callable[[], None]]] = {}
         self._waiting: set[asyncio.Future[None]] = set()
         self._idle: asyncio.Future[None] | None = None
@@ -194,6 +197,7 @@ class GroupCommit:
             await asyncio.wait([self._writer])
 
     async def _commit_batches(self) -> None:
+        is_busy = False
         while True:
             if self._alone and not await self._do_alone():
                 return
@@ -203,11 +207,12 @@ class GroupCommit:
                     return
                 await self._until_woken()
                 continue
-            await self._until_gathered()
+            if is_busy or len(self._pending.states) > QUIET_ROWS_MAX:
+                await self._until_gathered()
             self._under_way, self._pending = self._pending, Batch()
             ticket, self.gathering = self.gathering, self.gathering + 1
             try:
-                with self.timed():
+                with self.timed:
                     await self._write_when_possible()
             except NotNow as failure:
                 self._end_with(failure)
@@ -215,7 +220,8 @@ class GroupCommit:
             except Exception as failure:
                 self._fail(failure)
                 return
-            self._under_way = Batch()
+            is_busy = len(self._under_way.states) + len(self._pending.states) > QUIET_ROWS_MAX
+            self._under_way = _NO_BATCH
             self.committed = ticket
             for callback in self._callbacks.pop(ticket, ()):
                 self._call(callback)
@@ -312,4 +318,4 @@ def _size(batch: Batch) -> int:
 
 
 def _is_empty(batch: Batch) -> bool:
-    return not _size(batch) and not batch.leaves
+    return not (batch.states or batch.leaves or _size(batch))

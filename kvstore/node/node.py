@@ -181,7 +181,7 @@ class Node:
     def _measure(self) -> None:
         cluster, topology = self._cluster, self.standing.topology
         vitals = Vitals(cluster, self._commits, self.metrics, topology)
-        self._commits.timed = vitals.committing
+        self._commits.timed = vitals.commit_timer
         cluster.measure_by(vitals.heard, vitals.figures)
         self._tasks.spawn(vitals.run(), "take the pulse")
         Measures(cluster, self._engine, self._commits, topology, self._clock).register(self.metrics)

@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import defaultdict, deque
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Mapping
+from contextlib import suppress
 from itertools import cycle
 from typing import NamedTuple
 
@@ -32,6 +32,27 @@ class _Counts(NamedTuple):
     requests: Mapping[SeriesKey, Series]
 
 
+class CommitTimer:
+    """A reusable context manager that times each commit."""
+
+    def __init__(self, now_s: Callable[[], float], samples: Samples, metrics: Metrics) -> None:
+        self._now_s = now_s
+        self._samples = samples
+        self._metrics = metrics
+        self.since_s: float | None = None
+        """When the commit that is running began."""
+
+    def __enter__(self) -> None:
+        self.since_s = self._now_s()
+
+    def __exit__(self, failure: type[BaseException] | None, *_: object) -> None:
+        if failure is None and self.since_s is not None:
+            seconds = self._now_s() - self.since_s
+            self.since_s = None
+            self._samples.add(seconds)
+            self._metrics.commits.took(seconds)
+
+
 class Vitals:
     """One node's."""
 
@@ -42,7 +63,7 @@ class Vitals:
         self._now_s = now_s = cluster.context.clock.monotonic_s
         self._lags, self._stalls, self._commit_times = Samples(now_s), Samples(now_s), Samples(now_s)
         self._round_trips: defaultdict[int, Samples] = defaultdict(lambda: Samples(now_s))
-        self._committing_since_s: float | None = None
+        self.commit_timer = CommitTimer(now_s, self._commit_times, metrics)
         self._counts = deque([self._count()], maxlen=WINDOW_S + 1)
         self.stalled_s = 0.0
         """For how long the process was due to run and did not, since its start."""
@@ -59,15 +80,6 @@ class Vitals:
             self.stalled_s += stalled_s
             if self._now_s() - self._counts[-1].at_s >= 1:
                 self._counts.append(self._count())
-
-    @contextmanager
-    def committing(self) -> Iterator[None]:
-        """Times a commit."""
-        self._committing_since_s = began_s = self._now_s()
-        yield
-        self._committing_since_s, seconds = None, self._now_s() - began_s
-        self._commit_times.add(seconds)
-        self._metrics.commits.took(seconds)
 
     def heard(self, slot: int, round_trip_s: float) -> None:
         """A peer has answered a heartbeat."""
@@ -108,7 +120,7 @@ class Vitals:
 
     def _commit(self) -> Times | None:
         """A commit that hangs counts with what it has taken so far."""
-        times, since_s = self._commit_times.times(), self._committing_since_s
+        times, since_s = self._commit_times.times(), self.commit_timer.since_s
         if since_s is None or self._commit_times.within(NOW_S / 2):
             return times
         so_far_ms = in_ms(self._now_s() - since_s)

@@ -132,7 +132,8 @@ class SqliteEngine:
         plan = self._journal.plan(batch, self.commit_sequence + 1)
         commit = partial(self._writer.commit, statements_of(batch, plan), batch, plan)
         self._under_way = asyncio.get_running_loop().create_future()
-        await self._in_thread(commit, partial(self._committed, batch, plan))
+        assert self._thread is not None
+        await self._thread.do(commit, partial(self._committed, batch, plan))
 
     async def load(self, keys: Sequence[bytes]) -> dict[bytes, ReplicaState | Damaged]:
         """See Engine."""

@@ -187,41 +187,44 @@ class Writer:
         less for which the interpreter's lock is lost and won. Raises NotNow, which changed nothing here or on disk;
         or CommitFailed.
         """
-        with self._failing_for_good() as connection:
-            sequence = self.commit_sequence + 1
-            assert not plan.encoded or plan.number == sequence, "an entry bears the number of its commit"
-            how = {
-                "are_all": batch.leaves_are_all,
-                "are_elsewhere": bool(plan.encoded),
-                "fold": bool(plan.emptied_to),
-            }
-            is_entry_alone = len(statements) == 1 and bool(plan.encoded) and not batch.leaves_are_all
+        connection = self._usable_connection()
+        try:
+            return self._commit(connection, statements, batch, plan)
+        except NotNow:
+            raise
+        except BaseException as failure:
+            raise self._fail(failure) from failure
 
-            def play() -> None:
-                if is_entry_alone:
-                    connection.execute(*statements[0])
-                    return
-                of_leaves = self.leaf_sums.statements(sequence, batch.leaves, **how)
-                counted = (schema.COUNT_COMMIT, (sequence, folder_checksum(self.incarnation, sequence)))
-                connection.execute("BEGIN IMMEDIATE")
-                for sql, parameters in chain(statements, of_leaves, (counted,)):
-                    connection.execute(sql, parameters)
-                connection.execute("COMMIT")
+    def _commit(self, connection: sqlite3.Connection, statements: Sequence[Statement], batch: Batch, plan: Plan) -> int:
+        sequence = self.commit_sequence + 1
+        assert not plan.encoded or plan.number == sequence, "an entry bears the number of its commit"
+        how = {"are_all": batch.leaves_are_all, "are_elsewhere": bool(plan.encoded), "fold": bool(plan.emptied_to)}
+        is_entry_alone = len(statements) == 1 and bool(plan.encoded) and not batch.leaves_are_all
 
-            try:
-                self._play(connection, play)
-            except DiskFull:
-                slight = slight_promises(connection, plan.direct)
-                if not slight:
-                    raise
-                direct = [(key, state) for key, state in plan.direct if key not in slight]
-                statements = [*statements_of(batch, replace(plan, direct=direct)), *slight.values()]
-                self._play(connection, play)
-            self.leaf_sums.committed(batch.leaves, **how)
-            self.commit_sequence = sequence
-            is_time_to_look = not is_entry_alone or sequence % LOOK_AT_LOG_EVERY == 0
-            if is_time_to_look:
-                self._look_after_log(connection)
+        def play() -> None:
+            if is_entry_alone:
+                connection.execute(*statements[0])
+                return
+            of_leaves = self.leaf_sums.statements(sequence, batch.leaves, **how)
+            counted = (schema.COUNT_COMMIT, (sequence, folder_checksum(self.incarnation, sequence)))
+            connection.execute("BEGIN IMMEDIATE")
+            for sql, parameters in chain(statements, of_leaves, (counted,)):
+                connection.execute(sql, parameters)
+            connection.execute("COMMIT")
+
+        try:
+            self._play(connection, play)
+        except DiskFull:
+            slight = slight_promises(connection, plan.direct)
+            if not slight:
+                raise
+            direct = [(key, state) for key, state in plan.direct if key not in slight]
+            statements = [*statements_of(batch, replace(plan, direct=direct)), *slight.values()]
+            self._play(connection, play)
+        self.leaf_sums.committed(batch.leaves, **how)
+        self.commit_sequence = sequence
+        if not is_entry_alone or sequence % LOOK_AT_LOG_EVERY == 0:
+            self._look_after_log(connection)
         return sequence
 
     def _play(self, connection: sqlite3.Connection, transaction: Callable[[], object]) -> None:
@@ -230,13 +233,15 @@ class Writer:
         try:
             while True:
                 try:
-                    with _undone_if_refused(connection):
-                        transaction()
+                    transaction()
                     return
-                except DiskFull:
-                    was_refused = True
-                    if not self._make_room(connection):
+                except sqlite3.OperationalError as error:
+                    if (refusal := _undo(connection, error)) is None:
                         raise
+                    is_full = isinstance(refusal, DiskFull)
+                    was_refused |= is_full
+                    if not (is_full and self._make_room(connection)):
+                        raise refusal from error
         finally:
             if was_refused:
                 self._hold_room()  # what it did not need, before anybody else has it
@@ -357,19 +362,27 @@ class Writer:
     @contextmanager
     def _failing_for_good(self) -> Iterator[sqlite3.Connection]:
         """The connection, to write with; what fails and may be half done is the last that is tried."""
-        if self._connection is None or self._failure is not None:
-            raise CommitFailed(f"nothing is written after a commit that failed: {self._failure}")
+        connection = self._usable_connection()
         try:
-            yield self._connection
+            yield connection
         except (NotNow, CantMend):
             raise
         except BaseException as failure:
-            self._failure = failure
-            kind = CommitMetDamage if is_malformed(failure) else CommitFailed
-            raise kind(
-                f"writing to {self._folder.database} failed: {failure}. What was being written may or may not be on "
-                "disk, and nobody was told that it is; this process must end and read its disk anew"
-            ) from failure
+            raise self._fail(failure) from failure
+
+    def _usable_connection(self) -> sqlite3.Connection:
+        if self._connection is None or self._failure is not None:
+            raise CommitFailed(f"nothing is written after a commit that failed: {self._failure}")
+        return self._connection
+
+    def _fail(self, failure: BaseException) -> CommitFailed:
+        """Refuse all later writes, and return the error to raise."""
+        self._failure = failure
+        kind = CommitMetDamage if is_malformed(failure) else CommitFailed
+        return kind(
+            f"writing to {self._folder.database} failed: {failure}. What was being written may or may not be on "
+            "disk, and nobody was told that it is; this process must end and read its disk anew"
+        )
 
     def close(self) -> None:
         """Checkpoints, closes and lets go of the folder. Idempotent; after a failed commit, too."""
@@ -471,21 +484,28 @@ def _undone_if_refused(connection: sqlite3.Connection) -> Iterator[None]:
     try:
         yield
     except sqlite3.OperationalError as error:
-        if connection.in_transaction:
-            connection.execute("ROLLBACK")
-        code = error.sqlite_errorcode & 0xFF
-        if code == sqlite3.SQLITE_BUSY:  # said of the lock that a transaction begins with: nothing is written
-            raise WriteLocked(
-                "another program holds a write lock on the database; nothing of what was being written is there, and "
-                "nobody was told that it is. It is written once that program lets go"
-            ) from error
-        if code != sqlite3.SQLITE_FULL:
+        if (refusal := _undo(connection, error)) is None:
             raise
-        # SQLite says so before the sync, when the transaction's last frame is not whole: nothing is committed.
-        raise DiskFull(
-            "there is no room on the disk of the data folder; nothing of what was being written is there, and nobody "
-            "was told that it is. It is written once there is room"
-        ) from error
+        raise refusal from error
+
+
+def _undo(connection: sqlite3.Connection, error: sqlite3.OperationalError) -> NotNow | None:
+    """Roll a failed transaction back. Return the error to raise if it may be retried, and None otherwise."""
+    if connection.in_transaction:
+        connection.execute("ROLLBACK")
+    code = error.sqlite_errorcode & 0xFF
+    if code == sqlite3.SQLITE_BUSY:  # said of the lock that a transaction begins with: nothing is written
+        return WriteLocked(
+            "another program holds a write lock on the database; nothing of what was being written is there, and "
+            "nobody was told that it is. It is written once that program lets go"
+        )
+    if code != sqlite3.SQLITE_FULL:
+        return None
+    # SQLite says so before the sync, when the transaction's last frame is not whole: nothing is committed.
+    return DiskFull(
+        "there is no room on the disk of the data folder; nothing of what was being written is there, and nobody "
+        "was told that it is. It is written once there is room"
+    )
 
 
 def _refuse_unless_whole(connection: sqlite3.Connection, cut_short: str) -> None:

@@ -117,6 +117,7 @@ async def test_rows_of_turn_after_turn_share_a_transaction_until_a_turn_brings_n
 ) -> None:
     """Under load that saves most transactions; whoever comes after a turn without any has the next one."""
     monkeypatch.setattr(group_commit, "GATHER_S_MAX", 60.0)
+    monkeypatch.setattr(group_commit, "QUIET_ROWS_MAX", 0)
     for number in range(20):
         commits.put(b"%d" % number, state(number + 1))
         await asyncio.sleep(0)
@@ -128,6 +129,14 @@ async def test_rows_of_turn_after_turn_share_a_transaction_until_a_turn_brings_n
     assert list(disk.batches[1].states) == [b"late"]
 
 
+async def test_a_single_row_after_a_quiet_time_does_not_wait_for_more(disk: Disk, commits: GroupCommit) -> None:
+    for number in range(20):
+        commits.put(b"%d" % number, state(number + 1))
+        await asyncio.sleep(0)
+    await commits.wait(commits.ticket)
+    assert list(disk.batches[0].states) == [b"0"]
+
+
 @pytest.mark.parametrize("bound", ["GATHER_ROWS_MAX", "GATHER_S_MAX"])
 async def test_rows_do_not_wait_for_ever_for_more(
     disk: Disk, commits: GroupCommit, bound: str, monkeypatch: pytest.MonkeyPatch
@@ -135,6 +144,7 @@ async def test_rows_do_not_wait_for_ever_for_more(
     """Where every turn brings some, their number ends the waiting, or the time."""
     monkeypatch.setattr(group_commit, "GATHER_S_MAX", 60.0)
     monkeypatch.setattr(group_commit, "GATHER_ROWS_MAX", 10**9)
+    monkeypatch.setattr(group_commit, "QUIET_ROWS_MAX", 0)
     monkeypatch.setattr(group_commit, bound, 10 if bound == "GATHER_ROWS_MAX" else 0.01)
     number = 0
     async with asyncio.timeout(30):

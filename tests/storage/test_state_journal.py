@@ -451,3 +451,15 @@ async def test_a_folder_from_before_the_journal_is_given_one(tmp_path: Path) -> 
     database.close()
     with pytest.raises(FolderUnusable, match="schema version 1"):
         await SqliteEngine(tmp_path).open()
+
+
+async def test_single_writes_are_journalled_only_after_many_in_a_row_without_a_listing(tmp_path: Path) -> None:
+    engine, limit = SqliteEngine(tmp_path), state_journal.SMALL_COMMITS_MAX
+    await engine.open()
+    for number in range(limit + 2):
+        await engine.write(Batch({b"single-%d" % number: value(number + 1)}))
+    assert await in_table(tmp_path) == limit
+    assert len((await engine.scan(b"", None, 1000, False, 0)).entries) == limit + 2
+    await engine.write(Batch({b"after the listing": value(1)}))
+    assert await in_table(tmp_path) == limit + 3
+    await engine.close()

@@ -30,6 +30,10 @@ from kvstore.storage.sqlite.journals.leaf_sums import packed_changes
 
 ROWS_MIN = 8
 """Fewer in a transaction are written as rows at once: an entry would cost as much, and the row would come on top."""
+SMALL_COMMITS_MAX = 64
+"""After this many small transactions in a row, they are journalled too: an entry takes one statement where a row takes
+five, which lowers the latency of a client that sends one write at a time. The count starts again when the table is
+read, so a workload that alternates writes and listings does not pay for a fold before each listing."""
 VALUE_BYTES_MAX = 2_048
 """A larger value is written once, into its row: its bytes cost more than its place."""
 ENTRY_BYTES_MAX = 1024 * 1024
@@ -100,6 +104,7 @@ class StateJournal:
         self._folding_lowest = BALLOT_MAX
         """No promise among the newest, or the folding, is below that."""
         self._emptied_to = 0
+        self._small_commits = 0
         self.is_tight = False
         """Whether there was no room for the last transaction: then no rows are written on top of it."""
 
@@ -131,6 +136,10 @@ class StateJournal:
 
     def fold(self) -> None:
         """From now on the rows of what is journalled are written, unless that is under way."""
+        self._small_commits = 0
+        self._start_folding()
+
+    def _start_folding(self) -> None:
         if self._boundary or self.is_empty:
             return
         self._folding, self._newest = self._newest, {}
@@ -141,9 +150,11 @@ class StateJournal:
     def plan(self, batch: Batch, sequence: int) -> Plan:
         """What the next transaction, the commit of this sequence, writes, if it is to write this batch."""
         if len(self._newest) >= self._rows_max or self._bytes >= self._bytes_max:
-            self.fold()
-        journalled, direct = _divided(batch.states, self._has)
-        now_true = [key for key in (*direct, *batch.drop) if self._has(key)]
+            self._start_folding()
+        self._small_commits += 0 < len(batch.states) < ROWS_MIN
+        prefers_journal = len(batch.states) >= ROWS_MIN or self._small_commits > SMALL_COMMITS_MAX
+        journalled, direct = _divided(batch.states, self._has, prefers_journal=prefers_journal)
+        now_true = [key for key in (*direct, *batch.drop) if self._has(key)] if direct or batch.drop else []
         leaves = b"" if batch.leaves_are_all else packed_changes(batch.leaves)
         encoded = _encoded(journalled, now_true, leaves)
         if encoded is None:
@@ -177,7 +188,7 @@ class StateJournal:
         if plan.slot is not None:
             self._slots.written(plan.number, plan.slot)
             self.last = plan.number
-            self._bytes += len(plan.encoded)
+            self._bytes += plan.slot.size
         newest = self._newest
         newest.update(plan.journalled)
         if plan.journalled:
@@ -200,13 +211,12 @@ class StateJournal:
 
 
 def _divided(
-    states: Mapping[bytes, ReplicaState], has: Callable[[bytes], bool]
+    states: Mapping[bytes, ReplicaState], has: Callable[[bytes], bool], *, prefers_journal: bool
 ) -> tuple[Mapping[bytes, ReplicaState], Mapping[bytes, ReplicaState]]:
     """What is journalled, and what is written as rows at once."""
-    are_many = len(states) >= ROWS_MIN
-    if are_many and _are_small(states.values()):
+    if prefers_journal and _are_small(states.values()):
         return states, {}
-    journalled = {key: state for key, state in states.items() if (are_many or has(key)) and _are_small((state,))}
+    journalled = {key: state for key, state in states.items() if (prefers_journal or has(key)) and _are_small((state,))}
     return journalled, {key: state for key, state in states.items() if key not in journalled}
 
 
