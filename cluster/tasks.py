@@ -31,6 +31,31 @@ def settle(future: asyncio.Future[Result], result: Result) -> None:
         future.set_result(result)
 
 
+async def watched(future: asyncio.Future[Result], first_s: float, look: Callable[[], float]) -> Result:
+    """Await the future, and call `look` after `first_s` seconds while it is pending.
+
+    `look` may resolve the future, and returns the seconds until its next call. This costs less than asyncio.wait().
+    """
+    ticker = _Ticker(future, first_s, look)
+    try:
+        return await future
+    finally:
+        ticker.timer.cancel()
+
+
+class _Ticker:
+    """The repeating timer of watched()."""
+
+    def __init__(self, future: asyncio.Future[Any], first_s: float, look: Callable[[], float]) -> None:
+        self._future = future
+        self._look = look
+        self.timer = future.get_loop().call_later(first_s, self._tick)
+
+    def _tick(self) -> None:
+        if not self._future.done():
+            self.timer = self._future.get_loop().call_later(self._look(), self._tick)
+
+
 async def until(is_true: Callable[[], bool], timeout_s: float, look_s: float = 0.02) -> None:
     """Returns when it is true, or the time is up: for rare waits, where an event would cost each request something."""
     now_s = asyncio.get_running_loop().time

@@ -51,7 +51,7 @@ from kvstore.cluster.protocol.lock_messages import (
 )
 from kvstore.cluster.protocol.messages import Answer, Lost, Respond
 from kvstore.cluster.requests import Overloaded, Unavailable, Unknown
-from kvstore.cluster.tasks import Tasks, settle
+from kvstore.cluster.tasks import Tasks, settle, watched
 from kvstore.storage.keyspace import partition_of
 
 TICK_S = 0.1
@@ -144,13 +144,17 @@ class LockDesk:
             self._announcing = self._tasks.keep_running(self._announcing, self._announce, "announce who waits")
         self._ask(waiter, timeout_s)
         ends_s = self._clock.monotonic_s() + left_s
+
+        def look() -> float:
+            left_s = ends_s - self._clock.monotonic_s()
+            if left_s <= 0:
+                waiter.end(None if waiter.waits else Unknown(self._topology().majority, 0, (), None))
+            elif not waiter.waits and not self._is_there(waiter.keeper):
+                self._ask(waiter, left_s)
+            return left_s if waiter.waits else min(left_s, TICK_S)
+
         try:
-            while not waiter.ended.done() and (left_s := ends_s - self._clock.monotonic_s()) > 0:
-                await asyncio.wait([waiter.ended], timeout=left_s if waiter.waits else min(left_s, TICK_S))
-                if not waiter.waits and not waiter.ended.done() and not self._is_there(waiter.keeper):
-                    self._ask(waiter, left_s)
-            waiter.end(None if waiter.waits else Unknown(self._topology().majority, 0, (), None))
-            return waiter.ended.result()
+            return await watched(waiter.ended, left_s if waiter.waits else min(left_s, TICK_S), look)
         finally:
             is_told = number in self._told  # then the keeper knows
             if self._waiters.pop(number, None) is not None and waiter.keeper >= 0 and not is_told:
@@ -297,13 +301,14 @@ class LockDesk:
         """What comes from that node, until the deadline, or until it seems to have died."""
         answered: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
         self._context.transport.send(slot, step, lambda _, answer: settle(answered, answer))
-        while (left_s := deadline_s - self._clock.monotonic_s()) > 0:
-            await asyncio.wait([answered], timeout=min(left_s, TICK_S))
-            if answered.done():
-                return answered.result()
-            if not self._is_there(slot):
-                break
-        return Lost(sent=True)
+
+        def look() -> float:
+            left_s = deadline_s - self._clock.monotonic_s()
+            if left_s <= 0 or not self._is_there(slot):
+                settle(answered, Lost(sent=True))
+            return min(left_s, TICK_S)
+
+        return await watched(answered, min(deadline_s - self._clock.monotonic_s(), TICK_S), look)
 
     def _is_there(self, slot: int) -> bool:
         """One that stops still answers what it was asked."""

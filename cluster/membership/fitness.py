@@ -166,6 +166,9 @@ class Roster:
 
     def writable(self, slots: Sequence[int], needs_room: bool = True) -> list[int]:
         """Those of them that are, in order; those with a full disk last, who are the primaries of no other writes."""
+        if not self._unwritable and not self._own.bars:
+            own_slot, is_alive = self._own_slot, self._is_alive
+            return [slot for slot in slots if slot == own_slot or is_alive(slot)]
         found = [slot for slot in slots if self.is_writable(slot)]
         if not needs_room and len(found) < len(slots):
             found += [slot for slot in slots if slot not in found and self.is_writable(slot, needs_room=False)]

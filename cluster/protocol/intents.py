@@ -9,7 +9,7 @@ moved like one. Each of these changes may be proposed twice, and however late.
 
 from __future__ import annotations
 
-from msgspec import Struct, msgpack
+from msgspec import Raw, Struct, msgpack
 from msgspec.structs import replace
 
 from kvstore.cluster.protocol.edits import Edit, Edited, Failed, Ran, run, with_lineage
@@ -57,6 +57,23 @@ class Intent(Struct, frozen=True, array_like=True):
     before: Record
     after: Record | None
     """None where the key is only read."""
+
+
+class _RecordOutline(Struct, array_like=True, gc=False):
+    """The first fields of a Record, with the value left encoded."""
+
+    ballot: int
+    origin: int
+    weak: bool
+    value: Raw
+
+
+class _IntentOutline(Struct, array_like=True, gc=False):
+    """The first fields of an Intent."""
+
+    attempt: Raw
+    version: int
+    before: _RecordOutline
 
 
 class Applied(Struct, frozen=True, array_like=True, tag=1):
@@ -182,6 +199,8 @@ class Close(Struct, frozen=True, array_like=True, tag=8):
 TransactionStep = Lock | Unlock | Decide | Close
 _encode = msgpack.Encoder().encode
 _decode_intent, _decode_decision = msgpack.Decoder(Intent).decode, msgpack.Decoder(Decision).decode
+_decode_outline = msgpack.Decoder(_IntentOutline).decode
+_NIL = Raw(_encode(None))
 
 
 def keeps_others_waiting(change: object) -> bool:
@@ -192,6 +211,11 @@ def keeps_others_waiting(change: object) -> bool:
 def intent_of(record: Record | None) -> Intent | None:
     """Of a record that has come with its value."""
     return _decode_intent(record.value or b"") if record is not None and is_intent(record) else None
+
+
+def locks_absent_key(record: Record) -> bool:
+    """Return True if the key had no value before this intent. This is cheaper than decoding the whole intent."""
+    return _decode_outline(record.value or b"").before.value == _NIL
 
 
 def decision_of(record: Record | None) -> Decision:

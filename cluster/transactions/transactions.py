@@ -119,6 +119,8 @@ class Transactions:
         """Those that don't speak it, as far as this node has heard: by default, who would show an intent as a value."""
         said, is_alive = self._context.roster.protocols, self._context.transport.is_alive
         members = self._parts.topology().by_slot
+        if said.keys() >= members.keys() and min(said.values()) >= protocol:
+            return []
         return [slot for slot in members if (said[slot] < protocol if slot in said else is_alive(slot))]
 
     async def _edit(self, key: bytes, edit: Edit, needed: int, deadline_s: float) -> TransactionOutcome:

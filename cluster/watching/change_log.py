@@ -9,6 +9,8 @@ import asyncio
 from collections import deque
 from contextlib import suppress
 
+from msgspec.structs import replace
+
 from kvstore.cluster.membership.topology import Phase
 from kvstore.cluster.protocol.changes import OLDEST
 from kvstore.cluster.protocol.messages import Reply, Unfit
@@ -48,14 +50,17 @@ class ChangeLog:
         """The record has taken the other's place, and is on disk with that commit."""
         if not key[0] or (self._gaining and self._parts.trees.partition_of(key) in self._gaining):
             return
-        rank, size = rank_of(record), len(record.value or b"")
+        value, is_locked = record.value, record.content_type == INTENT_TYPE
+        rank = rank_of(record) if is_locked else 2 * record.origin + (value is None)
+        size = len(value) if value else 0
         was = rank_of(before) if before is not None else self._rank_of_nothing(key) if rank % 2 else 1
-        if rank == was and not is_intent(record) and not is_intent(before):
+        if rank == was and not is_locked and not is_intent(before):
             return
-        is_whole = size <= VALUE_BYTES_MAX and record.content_type != INTENT_TYPE
+        is_whole = size <= VALUE_BYTES_MAX and not is_locked
         if not is_whole:
-            record, size = record.without_value(), 0
-        record = record.without_fences()
+            record, size = replace(record, value=None, fences=None, requests=None), 0
+        elif record.requests is not None or record.fences is not None:
+            record = replace(record, fences=None, requests=None)
         if self._room <= 0:
             self._pages.append([])
             self._room = PAGE_BYTES

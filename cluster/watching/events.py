@@ -12,7 +12,7 @@ from typing import Literal, NamedTuple, Protocol
 
 from kvstore.cluster.levels import majority
 from kvstore.cluster.membership.topology import Topology
-from kvstore.cluster.protocol.intents import visible
+from kvstore.cluster.protocol.intents import locks_absent_key
 from kvstore.cluster.protocol.watch_messages import Note
 from kvstore.storage.record import INTENT_TYPE, Record
 
@@ -74,7 +74,7 @@ class Cursor(NamedTuple):
 def rank_of(record: Record) -> int:
     """Of one that has come with its value."""
     if record.content_type == INTENT_TYPE:
-        record = visible(record) or record
+        return 2 * record.origin + locks_absent_key(record)
     return 2 * record.origin + (record.value is None)
 
 

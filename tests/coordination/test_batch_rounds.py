@@ -162,6 +162,7 @@ async def test_a_round_is_cut_where_its_values_are_large() -> None:
 async def test_those_that_one_replica_leaves_out_do_not_scatter_the_others() -> None:
     cluster, keys = await prepared()
     cluster.nodes[1].replica.states.exclude(keys[3], "its record is damaged")
+    cluster.network.treat(Fate.DELIVERED, AcceptMany, target=2, answer_after_s=0.01)
     calls: list[WriteOutcomes] = []
     requests = [WriteRequest(key, b"new", "", Level.STRONG, 2, 5.0) for key in keys]
     cluster.nodes[0].begin_writes(requests, 5.0, calls.append)

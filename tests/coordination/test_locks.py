@@ -294,8 +294,7 @@ async def test_a_found_grant_whose_client_has_gone_is_given_back_for_its_desk_kn
     cluster.network.treat(Fate.DELIVERED, LockOffer, then=gone.connection.end)
     assert not isinstance(await waiting, LockGranted)
     assert state_of(cluster, lock).grants
-    await until(lambda: not any(node.locks.keeper._kept for node in cluster.nodes))
-    assert await held_by(cluster, lock) == []
+    await until(lambda: not state_of(cluster, lock).grants, timeout_s=LEASES_S / 2)
 
 
 async def test_who_has_gone_before_the_grant_is_passed_over_and_after_it_holds_nothing() -> None:

@@ -109,7 +109,7 @@ class Primary:
         self._now_s = context.clock.monotonic_s
         self.queues: dict[bytes, KeyQueue | None] = {}
         """Of the keys at which somebody has the turn; None where nobody has waited for his."""
-        self._turn = Turn(context, topology, self._propose)
+        self._turn = Turn(context, topology, self._propose, in_any_order=True)
         self._contests = Contests(context, partial(self.submit, is_called=True))
         self.lines = Lines(context, self._put_first)
         self.refused = 0

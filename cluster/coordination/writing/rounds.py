@@ -51,8 +51,14 @@ class Turn:
         context: Context,
         topology: Callable[[], Topology],
         begin: Callable[[list[Write], list[int], Topology], None],
+        *,
+        in_any_order: bool = False,
     ) -> None:
-        """begin(writes, alive, topology): those of their replicas that seem able to take them."""
+        """begin(writes, alive, topology): those of their replicas that seem able to take them.
+
+        in_any_order: also group writes whose replicas are the same but are preferred in another order.
+        """
+        self._in_any_order = in_any_order
         self._context, self._topology, self._begin = context, topology, begin
         self._writes: list[Write] = []
 
@@ -72,6 +78,8 @@ class Turn:
         keys = [batch.changes[place][0] for batch, place in writes]
         for voters, write in zip(topology.voters_of_each(keys), writes, strict=True):
             alike.setdefault(voters, []).append(write)
+        if self._in_any_order and len(alike) > 1:
+            alike = _merged(alike)
         for (slots, _), together in alike.items():
             alive = writable(slots)
             with_full = alive if len(alive) == len(slots) else writable(slots, needs_room=False)
@@ -82,6 +90,16 @@ class Turn:
                 some = [write for write in together if change_needs_room(*write[0].changes[write[1]]) is needs_room]
                 if some:
                     safely(self._begin, some, asked, topology)
+
+
+def _merged(groups: dict[Voters, list[Write]]) -> dict[Voters, list[Write]]:
+    """Merge the groups that have the same set of replicas. Each keeps the order of the first."""
+    first_of: dict[object, Voters] = {}
+    merged: dict[Voters, list[Write]] = {}
+    for voters, writes in groups.items():
+        first = first_of.setdefault((frozenset(voters[0]), voters[1]), voters)
+        merged.setdefault(first, []).extend(writes)
+    return merged
 
 
 class Owner(Protocol):
@@ -151,7 +169,7 @@ class Round(Watched, Generic[OwnerType]):
     def _ask(self) -> None:
         if self._open:
             request = self.context.under(self.epoch, self.request)
-            for slot in self.asked:
+            for slot in reversed(self.asked):  # A primary comes last, so its commit does not delay the messages.
                 self.context.transport.send(slot, request, self._answered)
 
     def _answered(self, slot: int, answer: Answer) -> None:

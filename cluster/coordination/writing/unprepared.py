@@ -46,23 +46,30 @@ class UnpreparedPuts:
         ballots = self._ballots
         if request.created_ms > ballots.now_ms() + self._skew_ms + FRESH_MS:
             return False
-        lead_ms = 2 * FRESH_MS if self.lower_bound(key, change, topology) else 0
+        if not is_unconditional_put(change):
+            ballots.absorb(ballot_of(request.created_ms, 0, 1))
+            return True
+        lead_ms = 0 if self._is_owner(key, request, topology) else 2 * FRESH_MS
         ballots.absorb(ballot_of(request.created_ms + lead_ms, 0, 1))
-        if is_unconditional_put(change):
-            stale_ms = unix_ms_of(ballots.highest) - FRESH_MS
-            while self._arrivals and self._arrivals[0].created_ms < stale_ms:
-                del self._attempts[self._arrivals.popleft()]
-            if request not in self._attempts:
-                self._arrivals.append(request)
-            self._attempts[request] = self._attempts.get(request, 0) + 1
+        attempts, arrivals = self._attempts, self._arrivals
+        stale_ms = unix_ms_of(ballots.highest) - FRESH_MS
+        while arrivals and arrivals[0].created_ms < stale_ms:
+            del attempts[arrivals.popleft()]
+        earlier = attempts.get(request, 0)
+        attempts[request] = earlier + 1
+        if not earlier:
+            arrivals.append(request)
         return True
+
+    def _is_owner(self, key: bytes, request: RequestId, topology: Topology) -> bool:
+        is_first_replica = topology.move is None and topology.replicas_of(key)[0] == self._own_slot
+        return is_first_replica and request.created_ms > self._owner_since_ms
 
     def lower_bound(self, key: bytes, change: object, topology: Topology) -> int:
         """Return the ballot that a proposal of this change must exceed (rule 3), or NONE."""
         if type(change) is not Put or change.request is None or not is_unconditional_put(change):
             return NONE
-        is_owner = topology.move is None and topology.replicas_of(key)[0] == self._own_slot
-        if is_owner and change.request.created_ms > self._owner_since_ms:
+        if self._is_owner(key, change.request, topology):
             return NONE
         return ballot_of(change.request.created_ms + FRESH_MS + 1, 0, 1)
 
