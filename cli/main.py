@@ -8,6 +8,7 @@ from __future__ import annotations
 from kvstore.cli import ending
 
 with ending.heeding_signals():  # Ctrl-C may come while the rest is imported
+    import gc
     import importlib
     import os
     import sys
@@ -63,6 +64,8 @@ COMMANDS = {
 ON_A_FILE_TOO = ("kvstore.cli.data.", "kvstore.cli.locking.", "kvstore.cli.transfer.", "kvstore.cli.health")
 POSIX_ONLY = ("serve", "dev", "demo", "check")
 """Commands that run a node or open its data directory. Their modules cannot be imported on Windows."""
+GC_OBJECTS = 50_000
+"""New objects between garbage collections. With Python's default, importing a command causes dozens of collections."""
 
 
 class LazyGroup(click.Group):
@@ -125,10 +128,12 @@ def kvstore(context: click.Context, endpoints: str, output: str | None) -> None:
 
 def main() -> int:
     """The program: what the command line says is done, and its exit code returned, whatever comes from outside."""
+    gc.set_threshold(GC_OBJECTS)
     prepare_streams()
     ending.heed_signals()
     exit_code = run()
     ending.is_over(exit_code)
+    gc.freeze()  # The process is about to exit. This spares it several collections over all loaded modules.
     return exit_code
 
 

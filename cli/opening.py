@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import tempfile
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from dataclasses import replace
@@ -71,6 +70,8 @@ def for_reading(choices: Choices) -> Iterator[Choices]:
     if file is None or not _would_be_made(file):
         yield choices
         return
+    import tempfile  # noqa: PLC0415 - commands for nodes start faster without it
+
     with tempfile.TemporaryDirectory(prefix="kvstore-") as folder:
         yield replace(choices, named=f"file:{folder}/empty.db", file=None)
 

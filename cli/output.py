@@ -10,7 +10,6 @@ import errno
 import io
 import json
 import os
-import shutil
 import sys
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -102,6 +101,8 @@ def json_text(value: Any) -> str:
 
 def print_table(rows: Sequence[Row], columns: Sequence[str], header: bool = True) -> None:
     """A table as wide as the terminal, or 80 columns elsewhere. It goes without empty columns where it must."""
+    import shutil  # noqa: PLC0415 - it loads three compression libraries
+
     from kvstore.cli.table import table_lines, width_of  # noqa: PLC0415 - only who sees a table pays for it
 
     room = shutil.get_terminal_size().columns

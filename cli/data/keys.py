@@ -27,7 +27,6 @@ from kvstore.cli.data.asking import (
     value_options,
     version_of,
 )
-from kvstore.cli.data.prefixes import delete_prefix
 from kvstore.cli.data.value_files import refuse_store, value_of, write_file
 from kvstore.cli.errors import CommandFailed, ExitCode
 from kvstore.cli.opening import with_nodes
@@ -194,4 +193,6 @@ def delete_command(
             "nothing was deleted: --prefix takes no version and no fence; under `lock run`, unset KVSTORE_FENCE for it"
         )
     else:
+        from kvstore.cli.data.prefixes import delete_prefix  # noqa: PLC0415 - the other commands start faster
+
         delete_prefix(choices, prefix)

@@ -16,9 +16,6 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any, Generic, TypeVar
 
-from kvstore.settings.files import read_token, shown_path
-from kvstore.settings.values import bare
-
 File = str | os.PathLike[str]
 Made = TypeVar("Made")
 
@@ -45,10 +42,10 @@ class Credentials:
     @classmethod
     def of(cls, environ: Mapping[str, str], **given: File | None) -> Credentials:
         """What is given, and for what is None what the environment says. Raises ValueError, TypeError."""
-        said = {name: bare(os.fsdecode(text)) for name, text in given.items() if text is not None}
+        said = {name: _bare(os.fsdecode(text)) for name, text in given.items() if text is not None}
         if "token" in said or "token_file" in said:
             said = {"token": "", "token_file": ""} | said
-        said = {name: bare(environ.get(variable, "")) for name, variable in VARIABLES.items()} | said
+        said = {name: _bare(environ.get(variable, "")) for name, variable in VARIABLES.items()} | said
         token = said.pop("token")
         if not re.fullmatch("[!-~]*", token):
             raise ValueError("the token (KVSTORE_TOKEN or token=) must be one word of ASCII characters: give it alone")
@@ -140,6 +137,15 @@ class _Renewed(Generic[Made]):
         return [(one.st_ino, one.st_size, one.st_ctime_ns) for one in map(os.stat, self._files)]
 
 
+def _bare(text: str) -> str:
+    """Return the text without the quotes and white space that an env file may leave around it."""
+    if not text:
+        return text
+    from kvstore.settings.values import bare  # noqa: PLC0415 - this loads the table of all node settings
+
+    return bare(text)
+
+
 def _whole_path(text: str) -> str:
     """One that holds when the program changes its folder. What is not there stays as it is: it may be a secret."""
     path = os.path.expanduser(text)
@@ -155,6 +161,8 @@ def _reading(*names: str) -> Iterator[None]:
 
 
 def _token_in(file: str) -> str:
+    from kvstore.settings.files import read_token, shown_path  # noqa: PLC0415 - see _bare
+
     try:
         return read_token(Path(file))
     except (OSError, ValueError) as error:

@@ -19,11 +19,10 @@ from typing import Any
 
 from kvstore.addresses import Address, MemberAddress, parse_address, parse_host, parse_members, parse_name
 from kvstore.cluster.levels import Level
+from kvstore.limits import VALUE_BYTES_MAX_MAX as VALUE_BYTES_MAX_MAX
 from kvstore.settings.files import read_token
 from kvstore.settings.values import any_path, bare, one_of, parts, path, seconds, secret, size, switch, whole_number
 
-VALUE_BYTES_MAX_MAX = 16 << 20
-"""A value travels whole, in one frame to each replica: beyond this one request would hold up all others."""
 PARTITIONS_MAX = 4_096
 """Each has a replica set that every node keeps in memory."""
 REPLICAS_MAX = 9

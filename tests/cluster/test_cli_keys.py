@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import base64
+import subprocess
+import sys
 import time
 from pathlib import Path
 
@@ -26,6 +28,24 @@ def test_odd_keys_and_all_bytes_come_back_unchanged(cli: Cli, key: str) -> None:
     assert (written.code, written.json()["key"]) == (0, key), written.err
     read = cli("get", "--", key)
     assert (read.code, read.out, read.err) == (0, value, "")
+
+
+def test_short_commands_import_no_heavy_modules(cli: Cli) -> None:
+    script = """
+import sys
+from kvstore.cli.main import main
+code = main()
+heavy = {
+    "aiohttp", "yarl", "rich", "structlog", "cryptography", "opentelemetry", "prometheus_client", "sqlite3", "uvloop",
+    "kvstore.http", "kvstore.settings", "kvstore.cluster.protocol", "kvstore.routing", "kvstore.client.facade",
+}.intersection(sys.modules)
+sys.exit(f"imported {heavy}" if heavy else code)
+"""
+    by_name = ",".join(cli.endpoints).replace("127.0.0.1", "localhost")
+    for command in ("put light 1", "get light", f"get light --endpoints {by_name}", "incr light", "delete light"):
+        arguments = [sys.executable, "-c", script, *command.split()]
+        done = subprocess.run(arguments, env=cli.environment(), capture_output=True, text=True, check=False)
+        assert (done.returncode, done.stderr) == (0, ""), command
 
 
 def test_a_value_comes_from_the_argument_or_a_file(cli: Cli, tmp_path: Path) -> None:

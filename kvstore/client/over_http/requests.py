@@ -21,7 +21,6 @@ from kvstore.durations import duration_text
 from kvstore.errors import ConditionFailed
 from kvstore.limits import DEFAULT_CONTENT_TYPE
 from kvstore.paths import value_members
-from kvstore.size_limits import check_sent
 
 JSON = {"Content-Type": "application/json"}
 _CONTROL_BYTES = bytes(set(range(32)) - set(b"\b\t\n\f\r"))
@@ -66,6 +65,8 @@ def request_of(step: Step, terms: Terms, *, may_repeat: bool = False) -> Request
 
 def transaction_of(compare: Sequence[Compare], steps: Sequence[Step], terms: Terms) -> Request:
     """Build the request for a transaction. One that only reads may be repeated. Raises TooLarge."""
+    from kvstore.size_limits import check_sent  # noqa: PLC0415 - it loads parts of the node, which `kvstore get` avoids
+
     values = (getattr(part, "value", None) for part in (*compare, *steps))
     check_sent(sum(len(bytes_of(value)) for value in values if value is not None))
     said = {"compare": [*map(_comparison_json, compare)], "operations": [*map(operation_json, steps)]}
