@@ -84,6 +84,11 @@ def lower_level(answer: Answer, asked: str) -> str | None:
     told = _LEVEL.search(receipt)
     if told is None:
         return "no level in the answer: KV-Receipt is missing"
-    if told[1] not in LEVELS or LEVELS.index(told[1]) < LEVELS.index(asked):
-        return f"lower level than asked: {asked} was asked for, {told[1]} was given"
+    return wrong_level(told[1], asked)
+
+
+def wrong_level(given: str, asked: str) -> str | None:
+    """Describe the failure if the given consistency level is lower than the requested one."""
+    if given not in LEVELS or LEVELS.index(given) < LEVELS.index(asked):
+        return f"lower level than asked: {asked} was asked for, {given} was given"
     return None

@@ -40,6 +40,7 @@ RUN = "kvstore_run"
 OPTIONS: dict[str, tuple[Any, str]] = {
     "nodes": ("", f"Nodes to spread users over; or etcd://HOST,HOST, or file:PATH. [default: {DEFAULT_NODES}]"),
     "no-routing": (False, "Users keep to their own node, and what it can't do itself is handed on."),
+    "client-share": (0.5, "The share of users, 0 to 1, that use the Python client. The others send plain HTTP."),
     "no-judge": (False, "Measure only: no `kvstore verify` runs beside the load, on keys of its own."),
     "keys": (1000, "Keys that are read and written."),
     "counters": (4, "Hot keys that are counted up."),
@@ -216,6 +217,8 @@ def prepare(environment: Environment, **_: Any) -> None:
     global _here  # noqa: PLW0603 - Locust has one environment a process
     _here = test = LoadTest.of(environment)
     if not test.is_worker:
+        if not 0 <= test.options.client_share <= 1:
+            sys.exit(f"--client-share must be between 0 and 1, not {test.options.client_share}")
         try:
             test.credentials.check(test.addresses)
         except ValueError as error:

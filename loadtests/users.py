@@ -42,9 +42,11 @@ class KvUser(FastHttpUser):
         self.ssl_context_factory = lambda **_: self.load_test.credentials.context()
         super().__init__(environment)
         self.dice = random.Random()
+        share = self.load_test.options.client_share
+        uses_client = int((self.number + 1) * share) > int(self.number * share)  # Spread evenly over the users.
         self.way: Way = (
             OverHttp(self.load_test, self.number, self.client)
-            if self.load_test.is_on_nodes
+            if self.load_test.is_on_nodes and not uses_client
             else ThroughClient(self.load_test, self.number)
         )
 

@@ -1,4 +1,6 @@
-"""How a user's request travels: to nodes as plain HTTP, to an engine or a file through the client's Store.
+"""How a user's request travels: as plain HTTP, or through the Python client's Store with its default options.
+
+Against a cluster, --client-share divides the users between the two. An engine or a file needs the client.
 
 Both count it under the same name (requests.py), so that reports can be compared and the same thresholds hold.
 Conflicts get a row of their own and are no failures; nor is a key without a value, or a lease that was lost.
@@ -21,9 +23,9 @@ from kvstore.client.background_loop import BackgroundLoop
 from kvstore.client.over_http.requests import JSON, request_of
 from kvstore.client.store import Terms
 from kvstore.client.stores import store_at
-from kvstore.client.values import Delete, Get, Lease, Put
+from kvstore.client.values import Delete, Get, Lease, Put, Value
 from kvstore.errors import ConditionFailed, KvstoreError, LockHeld, LockLost
-from loadtests.answers import CONFLICTS, MEANS, RETRY_LATER, Answer, failure_name, level_asked, lower_level
+from loadtests.answers import CONFLICTS, MEANS, RETRY_LATER, Answer, failure_name, level_asked, lower_level, wrong_level
 from loadtests.load_test import LoadTest
 
 BACK_OFF_S_MAX = 5.0
@@ -131,17 +133,19 @@ class ThroughClient:
     def __init__(self, load_test: LoadTest, user: int) -> None:
         members = load_test.addresses
         first = user % len(members)
-        self._store = store_at(members[first:] + members[:first], load_test.credentials, idempotent=False)
+        routing = not load_test.options.no_routing
+        self._store = store_at(members[first:] + members[:first], load_test.credentials, routing=routing)
         self._loop = BackgroundLoop(self._store.close)
         self._count = load_test.environment.events.request.fire
         self._is_open = False
 
     def get(self, name: str, key: str) -> Found | None:
-        async def read() -> Found:
+        async def read() -> Value | Found:
             found = await self._store.read(Get(key), _terms(name))
-            return NOTHING if found is None else (found.value, found.version)
+            return NOTHING if found is None else found
 
-        return self._ask(name, read)
+        found = self._ask(name, read)
+        return (found.value, found.version) if isinstance(found, Value) else found
 
     def put(self, name: str, put: Put) -> None:
         self._ask(name, partial(self._store.write, checked(put), _terms(name)))
@@ -170,6 +174,9 @@ class ThroughClient:
         began_s, result, failure = time.perf_counter(), None, None
         try:
             result = self._loop.run(partial(self._once_open, call))
+            level = getattr(getattr(result, "receipt", None), "level", None)
+            if level is not None and (wrong := wrong_level(level, level_asked(name))):
+                failure = CatchResponseError(wrong)
         except (LockHeld, ConditionFailed) as conflict:
             shown += ": 409" if isinstance(conflict, LockHeld) else ": 412"
         except LockLost:
