@@ -9,8 +9,8 @@ VENV ?= .venv
 BIN := $(VENV)/bin
 PIP := $(BIN)/python -m pip --disable-pip-version-check
 
-.PHONY: run test lint docker-test production-test description bench bench-cases bench-locks overload loadtest \
-  convergence campaign clean
+.PHONY: run test lint docker-test production-test description bench bench-calls bench-cpu bench-cli bench-embedded \
+  bench-levels bench-cases bench-locks overload loadtest convergence campaign clean
 
 run: $(VENV)/.runs
 	@exec $(BIN)/kvstore dev
@@ -38,8 +38,29 @@ description: $(VENV)/.develops
 	@$(PIP) install --quiet schemathesis
 	@$(BIN)/python -m pytest -q --timeout=900 tests/cluster/description.py
 
-# The levels beside a bare aiohttp route, as the yardstick.
+# The five benchmarks below, one after the other: about four minutes. Each prints a Markdown table.
 bench: $(VENV)/.develops
+	@for name in calls cpu cli embedded levels; do $(MAKE) --no-print-directory bench-$$name || exit; done
+
+# The Python client with its defaults, beside etcd through a gRPC client. CALLS="put get" selects some of the calls.
+CALLS ?=
+bench-calls: $(VENV)/.develops
+	@$(BIN)/python -m loadtests.bench.client calls $(CALLS)
+
+# The client's processor time per get, beside a bare aiohttp request.
+bench-cpu: $(VENV)/.develops
+	@$(BIN)/python -m loadtests.bench.client cpu
+
+# How long short commands take, beside `python -c 'import click'`.
+bench-cli: $(VENV)/.develops
+	@$(BIN)/python -m loadtests.bench.startup
+
+# The embedded file beside diskcache.
+bench-embedded: $(VENV)/.develops
+	@$(BIN)/python -m loadtests.bench.embedded
+
+# The consistency levels over plain HTTP, beside a bare aiohttp route.
+bench-levels: $(VENV)/.develops
 	@$(BIN)/python -m loadtests.bench levels --beside bare
 
 # The cases behind the headline, beside etcd where it is installed: about ten minutes, or CASES=--quick, or CASES=outage.

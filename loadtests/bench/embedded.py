@@ -94,7 +94,7 @@ def _rate(call: Call, threads: int, seconds: float) -> float:
 
 def table(comparisons: Sequence[Comparison]) -> Table:
     """Return the results as a table for a console."""
-    shown = Table("call", box=box.SIMPLE, caption="Only kvstore syncs each put to disk before it returns.")
+    shown = Table("call", box=box.MARKDOWN, caption="Only kvstore syncs each put to disk before it returns.")
     for heading in ("threads", "kvstore/s", "diskcache/s", "ratio"):
         shown.add_column(heading, justify="right")
     for one in comparisons:
