@@ -97,9 +97,10 @@ def test_only_the_request_log_can_tell_a_retry_that_it_was_not_applied(tmp_path:
         wait_until(lambda: refusal("PUT kv/k?timeout=100ms", key, b"text") == (503, "unknown"), "a refusal")
         # A client library says `logged`, and knows by itself whether an earlier attempt may have been applied.
         assert refusal("PUT kv/k?timeout=100ms&idempotency=logged", key, b"text") == (503, "not-applied")
-        with pytest.raises(kvstore.OutcomeUnknown) as raised:
-            client.put("k", "text", idempotency_key=key)
-        assert raised.value.idempotency_key == key
+        for timeout in (0.5, 0.001):  # The second is too short to send anything.
+            with pytest.raises(kvstore.OutcomeUnknown) as raised:
+                client.put("k", "text", idempotency_key=key, timeout=timeout)
+            assert raised.value.idempotency_key == key
 
 
 def test_results_survive_a_crash_of_all_nodes(tmp_path: Path) -> None:

@@ -28,7 +28,7 @@ from kvstore.client.over_http.pipeline import Exchange, Pending
 from kvstore.client.over_http.request_ids import Issued
 from kvstore.client.over_http.retry_policy import LEFT_S_MIN, RetryPolicy, refuses_key
 from kvstore.client.over_http.signs_of_life import QUIET_S
-from kvstore.errors import KvstoreError, NoNodeReachable, OutcomeUnknown, ReadTimedOut
+from kvstore.errors import KvstoreError, NoNodeReachable, NotApplied, OutcomeUnknown, ReadTimedOut
 from kvstore.paths import APPEND, BATCH, COUNT, GETSET, INCR, KEYS, LISTING, LOCKS, TOUCH, TXN
 from kvstore.shared_calls import Call
 
@@ -64,6 +64,10 @@ class Attempts:
         self._id: Issued | None = None
         self._begun: Exchange | None = None
         """The first attempt, if _try_quickly() has left it unfinished."""
+
+    def unsent(self, error: NotApplied) -> KvstoreError:
+        """Return the error to raise if this request cannot be started."""
+        return self._policy.unsent(error)
 
     async def run(self) -> NodeAnswer:
         """Try until there is a final response, or no time is left."""

@@ -74,7 +74,7 @@ class Nodes(NodePool):
             detail = (
                 f"{REQUESTS_MAX} calls of this client are under way already, and none ended in time; nothing was sent."
             )
-            raise ReadTimedOut(detail) if request.is_read else Overloaded(detail) from None
+            raise ReadTimedOut(detail) if request.is_read else attempts.unsent(Overloaded(detail)) from None
         try:
             return await attempts.run()
         finally:

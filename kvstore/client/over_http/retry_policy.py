@@ -129,7 +129,7 @@ class RetryPolicy:
     def final_error(self) -> KvstoreError:
         """Return the error for a request that has no time or no node left."""
         if self.error is None:
-            return NotApplied(f"No time was left to ask a node; {self._timeout_s:g} s is too short.")
+            return self.unsent(NotApplied(f"No time was left to ask a node; {self._timeout_s:g} s is too short."))
         if self._is_in_doubt:
             return self._still_unknown(self.error)
         error = self._explained(self.error)
@@ -139,6 +139,13 @@ class RetryPolicy:
             f"An answer was lost, and no node gave another within {self._timeout_s:g} s: it may be applied. "
             f"The last was: {error}"
         )
+
+    def unsent(self, error: NotApplied) -> KvstoreError:
+        """Return the error for a request that was never sent. If it repeats an unknown write, that stays unknown."""
+        if not self._is_in_doubt:
+            return error
+        detail = f"{error} The earlier write with the idempotency key {self.key} may still have been applied."
+        return OutcomeUnknown(detail, outcome="unknown", idempotency_key=self.key)
 
     @property
     def _is_in_doubt(self) -> bool:
