@@ -37,7 +37,7 @@ def store_at(
         from kvstore.engines.store import EngineStore  # noqa: PLC0415 - likewise
 
         return EngineStore(texts, credentials, timeout_s, idempotent or may_repeat, is_patient)
-    from kvstore.client.over_http.store import HttpStore  # noqa: PLC0415 - and only who asks nodes for aiohttp
+    from kvstore.client.over_http.store import HttpStore  # noqa: PLC0415 - a file needs no HTTP client
 
     return HttpStore(
         texts,
