@@ -282,6 +282,11 @@ class AsyncClient(AsyncKeys):
 
     # ---------------------------------------------------------------------------------------------------------------
 
+    def _is_open_on(self, loop: asyncio.AbstractEventLoop) -> bool:
+        """Return True if the store has been opened on this event loop, and not closed. Any thread may call this."""
+        home = self._home
+        return home is not None and home[1] is loop and self._is_open and not self._is_closed
+
     async def _opened(self) -> Store:
         if self._is_closed:
             raise RuntimeError("this client is closed")
@@ -299,7 +304,7 @@ class AsyncClient(AsyncKeys):
         """Where the loop before has ended, or is a parent process's, all is opened anew. Raises RuntimeError."""
         if self._home is not None and self._home[0] == os.getpid() and self._home[1].is_running():
             raise RuntimeError("this client is in use on another event loop; make one for each loop that runs")
-        self._home, self._is_open, self._opening = (os.getpid(), loop), False, asyncio.Lock()
+        self._is_open, self._opening, self._home = False, asyncio.Lock(), (os.getpid(), loop)
 
     def _hold(
         self, kind: type[Hold], name: str, owner: str | None, ttl: float, wait: float | None, permits: int = 1

@@ -37,6 +37,11 @@ def _new_lock() -> _thread.LockType:
     return lock
 
 
+def closed_during_call() -> OutcomeUnknown:
+    """Return the error for a call that was in progress when its client was closed."""
+    return OutcomeUnknown("The client was closed while this call was under way; what it asked for may be done, or not.")
+
+
 class BackgroundLoop:
     """One client's part of it. For any number of threads."""
 
@@ -51,6 +56,12 @@ class BackgroundLoop:
         """Whether this process has asked for anything."""
         return _serving is not None and self in _serving.calls
 
+    @property
+    def loop(self) -> asyncio.AbstractEventLoop | None:
+        """Return this process's background event loop, or None if there is none or the client is closed."""
+        serving = _serving
+        return None if serving is None or self._is_closed else serving.loop
+
     def run(self, work: Callable[[], Coroutine[Any, Any, Result]]) -> Result:
         """What the work returns or raises. An interrupted wait, by Ctrl-C say, cancels it."""
         with _guard:  # so that whatever is asked for stands before the end
@@ -63,8 +74,7 @@ class BackgroundLoop:
         try:
             return _result(future)
         except concurrent.futures.CancelledError:
-            detail = "The client was closed while this call was under way; what it asked for may be done, or not."
-            raise OutcomeUnknown(detail) from None
+            raise closed_during_call() from None
         except BaseException:
             future.cancel()  # does nothing to what has ended
             raise

@@ -21,6 +21,7 @@ from msgspec import UNSET
 
 from kvstore.client.asynchronous import AsyncClient, Pages
 from kvstore.client.background_loop import BackgroundLoop
+from kvstore.client.calling_thread import CallingThread
 from kvstore.client.keys import AsyncKeys, AsyncSession
 from kvstore.client.locking import Acquisition, AsyncElection, AsyncHold, AsyncLock
 from kvstore.client.store import CALLER, DirectReads, Store
@@ -171,6 +172,18 @@ def _without_await(
     return call
 
 
+def _key_call(
+    method: Callable[Concatenate[AsyncKeys, Given], Coroutine[Any, Any, Result]],
+) -> Callable[Concatenate[Keys, Given], Result]:
+    """Return the synchronous form of a method of AsyncKeys, which may run on the calling thread."""
+
+    @wraps(method)
+    def call(client: Keys, /, *args: Given.args, **named: Given.kwargs) -> Result:
+        return client._run_key_call(lambda keys: method(keys, *args, **named))
+
+    return call
+
+
 def _direct_first(
     get: Callable[Concatenate[Keys, Given], Value | None],
 ) -> Callable[Concatenate[Client, Given], Value | None]:
@@ -209,16 +222,16 @@ class Keys(ABC):
 
     _async: AsyncKeys
 
-    get = _without_await(AsyncKeys.get)
-    put = _without_await(AsyncKeys.put)
-    delete = _without_await(AsyncKeys.delete)
-    exists = _without_await(AsyncKeys.exists)
-    incr = _without_await(AsyncKeys.incr)
-    append = _without_await(AsyncKeys.append)
-    touch = _without_await(AsyncKeys.touch)
-    getset = _without_await(AsyncKeys.getset)
-    txn = _without_await(AsyncKeys.txn)
-    compare_and_set = _without_await(AsyncKeys.compare_and_set)
+    get = _key_call(AsyncKeys.get)
+    put = _key_call(AsyncKeys.put)
+    delete = _key_call(AsyncKeys.delete)
+    exists = _key_call(AsyncKeys.exists)
+    incr = _key_call(AsyncKeys.incr)
+    append = _key_call(AsyncKeys.append)
+    touch = _key_call(AsyncKeys.touch)
+    getset = _key_call(AsyncKeys.getset)
+    txn = _key_call(AsyncKeys.txn)
+    compare_and_set = _key_call(AsyncKeys.compare_and_set)
 
     def update(
         self,
@@ -253,6 +266,10 @@ class Keys(ABC):
             except VersionMismatch as error:
                 tries.lost(error)
 
+    def _run_key_call(self, work: Callable[[AsyncKeys], Coroutine[Any, Any, Result]]) -> Result:
+        """Run a call on the client's event loop. A session always does, because its versions are not thread-safe."""
+        return self._run(lambda: work(self._async))
+
     @abstractmethod
     def _run(self, work: Callable[[], Coroutine[Any, Any, Result]]) -> Result:
         """Carries work out on the client's own loop."""
@@ -286,6 +303,7 @@ class Client(Keys):
         """consistency: of calls that name none; None is the cluster's default."""
         self._async: AsyncClient = AsyncClient(store, consistency=consistency)
         self._background = BackgroundLoop(self._async.close)
+        self._calling_thread = CallingThread(self._async, self._background, store, consistency)
         self._is_async = False
         self._direct = cast(DirectReads, store) if hasattr(store, "read_direct") else None
         self._plain = self._async._terms(None, None)
@@ -363,11 +381,20 @@ class Client(Keys):
 
     # ---------------------------------------------------------------------------------------------------------------
 
+    def _run_key_call(self, work: Callable[[AsyncKeys], Coroutine[Any, Any, Result]]) -> Result:
+        result: Result = self._as_caller(self._calling_thread.run, work)
+        return result
+
     def _run(self, work: Callable[[], Coroutine[Any, Any, Result]]) -> Result:
+        result: Result = self._as_caller(self._background.run, work)
+        return result
+
+    def _as_caller(self, run: Callable[[Any], Any], work: object) -> Any:
+        """Return `run(work)`, with the current thread recorded as the caller."""
         if self._is_async:
             raise RuntimeError("this client was entered with `async with`; await the methods of what that gave")
         before = CALLER.set(threading.current_thread())
         try:
-            return self._background.run(work)
+            return run(work)
         finally:
             CALLER.reset(before)

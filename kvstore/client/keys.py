@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import asyncio
+import time
 from abc import ABC, abstractmethod
 from collections.abc import Iterable
 from typing import Any, TypeVar
@@ -61,6 +61,7 @@ class AsyncKeys(ABC):
     def __init__(self, consistency: Consistency | None, session: Versions | None = None) -> None:
         self._consistency: Any = maybe(text_of, "consistency", consistency)
         self._session = session
+        self._default_terms = Terms(self._consistency, session=session)
 
     async def get(
         self,
@@ -83,7 +84,9 @@ class AsyncKeys(ABC):
         what = Get(text_of("a key", key), fence_of(fence))
         terms = self._terms(consistency, timeout, r=r)
         least, known = maybe(version_of, "at_least", at_least), maybe(version_of, "newer_than", newer_than)
-        return await (await self._opened()).read(what, replace(terms, at_least=least, newer_than=known))
+        if least is not None or known is not None:
+            terms = replace(terms, at_least=least, newer_than=known)
+        return await (await self._opened()).read(what, terms)
 
     async def exists(
         self, key: str, *, consistency: Consistency | None = None, r: Count | None = None, timeout: float | None = None
@@ -341,6 +344,8 @@ class AsyncKeys(ABC):
         r: Count | None = None,
         w: Count | None = None,
     ) -> Terms:
+        if consistency is None and timeout is None and idempotency_key is None and r is None and w is None:
+            return self._default_terms
         level: Any = maybe(text_of, "consistency", consistency or self._consistency)
         return Terms(
             level,
@@ -387,7 +392,7 @@ async def _compare_and_write(store: Store, write: Put | Delete, expected: bytes,
 
 async def _write_over_value(store: Store, write: Put | Delete, expected: bytes, terms: Terms) -> Written:
     """Writes if the value equals this one, whatever its version. Raises VersionMismatch."""
-    now_s = asyncio.get_running_loop().time
+    now_s = time.monotonic
     deadline_s = now_s() + (store.timeout_s if terms.timeout_s is None else terms.timeout_s)
     while True:
         found = await store.read(Get(write.key), replace(terms, timeout_s=max(deadline_s - now_s(), LEAST_S)))

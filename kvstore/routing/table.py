@@ -23,6 +23,7 @@ import asyncio
 import random
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from contextlib import suppress
 from typing import Annotated
 
 import msgspec
@@ -165,12 +166,17 @@ Ask = Callable[[str, float], Awaitable[bytes | None]]
 
 
 class Router:
-    """Of one client. Use it on one event loop."""
+    """Routes the requests of one client. Create it on an event loop.
+
+    first(), answered() and failed() may also be called from another thread. A race can only make routing worse until
+    the next look.
+    """
 
     route_of = staticmethod(route_of)
 
     def __init__(self, endpoints: Sequence[str], ask: Ask, source: random.Random | None = None) -> None:
-        self._endpoints = endpoints
+        self._endpoints, self._loop = endpoints, asyncio.get_running_loop()
+        self._is_closed = False
         self._several: set[str] = set()
         """Behind which there are several nodes."""
         self._ask, self._random = ask, source or random.Random()
@@ -184,7 +190,7 @@ class Router:
 
     async def close(self) -> None:
         """Learns nothing more."""
-        self._next_look_s = float("inf")
+        self._next_look_s, self._is_closed = float("inf"), True
         if self._looking is not None:
             self._looking.cancel()
             await asyncio.wait([self._looking])
@@ -194,12 +200,14 @@ class Router:
         table = self._table
         if table is not None and table.all_are_replicas and not route.to_primary and not self._is_doubted:
             return None
-        now_s = asyncio.get_running_loop().time()
-        self._asked_for += 1
-        if self._asked_for == LEARN_AFTER:
-            self._next_look_s = now_s
+        now_s = self._loop.time()
+        if self._asked_for < LEARN_AFTER:
+            self._asked_for += 1
+            if self._asked_for >= LEARN_AFTER:
+                self._next_look_s = now_s
         if now_s >= self._next_look_s and self._looking is None:
-            self._look()
+            with suppress(RuntimeError):  # Another thread has closed the client and its loop.
+                self._loop.call_soon_threadsafe(self._look)
         return None if table is None else table.endpoint_for(route)
 
     # -- what becomes of requests ----------------------------------------------------------------------------------
@@ -223,8 +231,8 @@ class Router:
 
     def failed(self, endpoint: str) -> None:
         """Nothing came of a request there, or it is not who it was taken for: others are asked first until a look."""
-        if self._table is not None and endpoint in self._table.signatures:
-            self._table = self._table.without(endpoint)
+        if (table := self._table) is not None and endpoint in table.signatures:
+            self._table = table.without(endpoint)
             self._doubt()
 
     def _doubt(self) -> None:
@@ -235,6 +243,8 @@ class Router:
     # -- looking ---------------------------------------------------------------------------------------------------
 
     def _look(self) -> None:
+        if self._is_closed or self._looking is not None or self._loop.time() < self._next_look_s:
+            return
         self._is_doubted, self._next_look_s = False, float("inf")
         self._looking = asyncio.create_task(self._look_at_all())  # noqa: TID251 - held here until it ends
 
@@ -264,4 +274,4 @@ class Router:
         self._pause_s = min(2 * self._pause_s, LOOK_EVERY_S)
 
     def _in(self, seconds: float) -> float:
-        return asyncio.get_running_loop().time() + seconds * self._random.uniform(1 - SPREAD, 1 + SPREAD)
+        return self._loop.time() + seconds * self._random.uniform(1 - SPREAD, 1 + SPREAD)

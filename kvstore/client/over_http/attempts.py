@@ -20,6 +20,7 @@ from collections.abc import Sequence
 
 from kvstore import request_ids
 from kvstore.client.over_http.answers import error_of_fields, fields_of
+from kvstore.client.over_http.blocking import BlockingExchange
 from kvstore.client.over_http.calls import build_call
 from kvstore.client.over_http.connections import NodeAnswer
 from kvstore.client.over_http.node_pool import MISDIRECTED, NodePool
@@ -62,7 +63,9 @@ class Attempts:
         self._route = pool.route_of(request)
         self._may_have_id = request.may_have_id and request.is_key_optional
         self._id: Issued | None = None
-        self._begun: Exchange | None = None
+        self.starts_on_loop = self._is_on_loop = asyncio._get_running_loop() is pool.loop  # noqa: SLF001
+        """False if a synchronous caller runs this coroutine on its own thread, until the coroutine first suspends."""
+        self._begun: Exchange | BlockingExchange | None = None
         """The first attempt, if _try_quickly() has left it unfinished."""
 
     def unsent(self, error: NotApplied) -> KvstoreError:
@@ -73,7 +76,12 @@ class Attempts:
         """Try until there is a final response, or no time is left."""
         is_known = True
         try:
-            return await self._try_quickly() or await self._run()
+            if (answer := await self._try_quickly()) is not None:
+                return answer
+            if not self._is_on_loop:
+                await asyncio.sleep(0)  # The calling thread hands this coroutine to the event loop here.
+                self._is_on_loop = True
+            return await self._run()
         except OutcomeUnknown:
             is_known = False
             raise
@@ -96,16 +104,21 @@ class Attempts:
             return None
         if not request.is_read and not self._may_write_at_once(endpoint):
             return None
-        exchange = self._begun = pool.pipeline.send(endpoint, self._call(endpoint, None, policy.end_of_attempt_s()))
-        result = await exchange.result
+        call = self._call(endpoint, None, policy.end_of_attempt_s())
+        if self._is_on_loop:
+            self._begun = pool.pipeline.send(endpoint, call)
+            result = await self._begun.result
+        elif (connection := pool.blocking.take(endpoint)) is not None:
+            self._begun = BlockingExchange(pool.blocking, connection, call)
+            result = self._begun.send_and_wait()
+        else:
+            return None
         if isinstance(result, NodeAnswer):
             self._begun = None
             pool.answered(result)
             if result.status < 400:
                 return result
             self._note_failure(endpoint, self._error_of(result), result)
-        elif isinstance(result, KvstoreError):
-            return await self._attempt(endpoint)
         return None
 
     def _may_write_at_once(self, endpoint: str) -> bool:
@@ -305,7 +318,7 @@ class Attempts:
         values = "".join(request.headers.values())  # The pipeline writes them as they are.
         return values.isascii() and values.isprintable()
 
-    async def _result_of(self, exchange: Exchange, end_s: float) -> NodeAnswer | None:
+    async def _result_of(self, exchange: Exchange | BlockingExchange, end_s: float) -> NodeAnswer | None:
         """Wait for a pipelined request. Return None if it was not sent. Raises the same errors as Connections.ask()."""
         try:
             async with asyncio.timeout_at(end_s):
@@ -326,7 +339,7 @@ class Attempts:
         """Choose the idempotency key of one attempt, and build its HTTP request."""
         request, pool, policy = self._request, self._pool, self._policy
         if policy.key and self._may_have_id and not policy.was_lost:
-            self._id = self._id or pool.ids.issue(endpoint)
+            self._id = self._id or pool.ids.issue(endpoint, is_on_loop=self._is_on_loop)
             policy.key = policy.key if self._id is None else self._id.key
         call = build_call(request, policy, self._timeout_s, self._now_s(), end_s)
         if policy.key and not policy.key.startswith(request_ids.PREFIX) and pool.connections.takes_token(endpoint):

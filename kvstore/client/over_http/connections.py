@@ -33,6 +33,7 @@ import msgspec
 
 from kvstore.addresses import parse_endpoints, without_user
 from kvstore.client.credentials import NOBODY, Credentials
+from kvstore.client.over_http.known_addresses import KnownAddresses
 from kvstore.client.tls_faults import handshake_fault
 from kvstore.client.unpatched import unpatched
 from kvstore.errors import KvstoreError, NoNodeReachable, OutcomeUnknown, ReadFailed, ReadTimedOut
@@ -95,8 +96,7 @@ class Connections:
         self.endpoints = tuple(self._urls)
         credentials.check(self.endpoints)
         self.credentials = credentials
-        self.addresses: dict[str, Any] = {}
-        """The socket address at which each endpoint was last reached."""
+        self.addresses = KnownAddresses()
         self._let_go: Callable[[], object] = lambda: None
 
     def open(self) -> None:
@@ -237,8 +237,13 @@ def kept_alive_socket(address: aiohttp.AddrInfoType) -> socket.socket:
     for name, value in KEEP_ALIVE.items():
         if hasattr(socket, name):  # macOS has TCP_KEEPALIVE in place of TCP_KEEPIDLE
             made.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
-    _sockets.add(made)
+    close_in_forked_child(made)
     return made
+
+
+def close_in_forked_child(made: socket.socket) -> None:
+    """Make a forked child close its copy of this socket."""
+    _sockets.add(made)
 
 
 # -- wrong addresses, which a newcomer's first errors are --------------------------------------------------------------

@@ -1,6 +1,9 @@
 """Holds a client's connections and what it knows about each node, and decides in which order nodes are tried.
 
 Any node can serve any key. Routing (kvstore/routing) only chooses the node that is tried first.
+
+The first attempt of a synchronous call may run outside the event loop (kvstore/client/calling_thread.py). It uses
+route_of(), first(), answered() and pass_over(), so these must stay safe without a lock and must not create tasks.
 """
 
 from __future__ import annotations
@@ -11,6 +14,7 @@ from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING
 
 from kvstore.client.credentials import Credentials
+from kvstore.client.over_http.blocking import BlockingPool
 from kvstore.client.over_http.connections import Connections, NodeAnswer
 from kvstore.client.over_http.node_request import Request
 from kvstore.client.over_http.pipeline import Pipeline
@@ -65,6 +69,8 @@ class NodePool:
         self.ids = RequestIds()
         self.pipeline = Pipeline(self.connections, self.ids.note_time)
         self.connections.adopt(self.pipeline.close)
+        self.blocking = BlockingPool(self.connections, self.pipeline)
+        self.connections.adopt(self.blocking.close)
         self._router = None
         if self._routing:
             from kvstore.routing.table import Router  # noqa: PLC0415

@@ -62,7 +62,8 @@ class Nodes(NodePool):
     async def ask(self, request: Request, timeout_s: float) -> NodeAnswer:
         """Return a response with a status below 400. Raises KvstoreError, or AppliedBefore (see Request.done_if)."""
         attempts = Attempts(self, request, timeout_s)
-        if request.wait_s > 0:  # A wait for a lock may last minutes, and must not block other requests.
+        # A wait for a lock may last minutes, and must not block other requests. The semaphore is not thread-safe.
+        if request.wait_s > 0 or not attempts.starts_on_loop:
             return await attempts.run()
         try:
             if self._room.locked():

@@ -149,6 +149,16 @@ class Pipeline:
         for connection in [*self._busy, *(one for idle in self._idle.values() for one in idle)]:
             connection.close("the client was closed")
 
+    def resolve_soon(self, endpoint: str) -> None:
+        """Make the event loop resolve the endpoint's host name again. Any thread may call this."""
+
+        def connect() -> None:
+            if self._idle[endpoint] and not self._connecting:  # Otherwise a request resolves the name anyway.
+                self._start_connecting(endpoint, [])
+
+        with suppress(RuntimeError):  # The loop has been closed.
+            self.loop.call_soon_threadsafe(connect)
+
     def released(self, connection: _Connection, *, is_reusable: bool) -> None:
         """Take back a connection that has no request any more."""
         self._busy.discard(connection)
@@ -187,7 +197,10 @@ class Pipeline:
     def _start(self, endpoint: str, exchanges: list[Exchange]) -> None:
         if (connection := self._take_idle(endpoint)) is not None:
             self._write(connection, exchanges)
-            return
+        else:
+            self._start_connecting(endpoint, exchanges)
+
+    def _start_connecting(self, endpoint: str, exchanges: list[Exchange]) -> None:
         if self.is_closed:
             _resolve_all(exchanges, Pending.NOT_SENT)
             return
@@ -203,12 +216,14 @@ class Pipeline:
                 self._write(connection, exchanges)
                 return
             connection.close("the node closed it at once")
-        except (OSError, RuntimeError, ValueError):  # TimeoutError and SSLError are OSErrors.
+        except (NoNodeReachable, OSError, RuntimeError, ValueError):  # TimeoutError and SSLError are OSErrors.
             pass
         _resolve_all(exchanges, Pending.NOT_SENT)
 
     async def _open(self, endpoint: str) -> _Connection:
-        address = self._addresses[endpoint]
+        if (address := self._addresses.fresh(endpoint)) is None:
+            connect_s = connections.CONNECT_TIMEOUT_AMONG_S
+            return await self._connect_by_name(endpoint, self.loop.time() + connect_s, connect_s)
         family = socket.AF_INET6 if len(address) == 4 else socket.AF_INET
         made = connections.kept_alive_socket((family, socket.SOCK_STREAM, socket.IPPROTO_TCP, "", address))
         try:
@@ -237,7 +252,7 @@ class Pipeline:
         if not connection.is_usable():
             raise await connection.why_closed_at_once()
         with suppress(OSError):  # The other end may have reset the connection just now.
-            self._addresses[endpoint] = made.getpeername()
+            self._addresses.remember(endpoint, made.getpeername())
         return connection
 
     async def _connection_over(self, made: socket.socket, endpoint: str) -> _Connection:
@@ -299,6 +314,15 @@ async def _addresses_of(endpoint: str) -> list[Any]:
     return await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=flags)
 
 
+def request_bytes(call: Call, host: str, credentials: Mapping[str, str]) -> bytes:
+    """Encode an HTTP/1.1 request. The caller has checked that its target and headers need no escaping."""
+    head = f"{call.method} {call.target} HTTP/1.1\r\nHost: {host}\r\n"
+    for name, value in ({**credentials, **call.headers} if credentials else call.headers).items():
+        head += f"{name}: {value}\r\n"
+    head += "\r\n" if call.method == "GET" else f"Content-Length: {len(call.body)}\r\n\r\n"
+    return head.encode() + call.body
+
+
 def _resolve_all(exchanges: list[Exchange], result: Result) -> None:
     for exchange in exchanges:
         exchange.resolve(result)
@@ -342,14 +366,11 @@ class _Connection(asyncio.Protocol):
         call = exchanges[0].call
         if len(exchanges) > 1:
             call = Call("POST", CALLS, _JSON, _encode([exchange.call for exchange in exchanges]))
-        lines = "".join([f"{name}: {value}\r\n" for name, value in {**credentials, **call.headers}.items()])
-        length = "" if call.method == "GET" else f"Content-Length: {len(call.body)}\r\n"
-        head = f"{call.method} {call.target} HTTP/1.1\r\nHost: {self._host}\r\n{lines}{length}\r\n"
         self._exchanges, self._parser, self._partial_line = exchanges, ResponseParser(), b""
         self.used_s, self.is_slow, self._is_new = self._pipeline.loop.time(), False, False
         for exchange in exchanges:
             exchange.connection = self
-        self._transport.write(head.encode() + call.body)
+        self._transport.write(request_bytes(call, self._host, credentials))
 
     def report_slow(self) -> None:
         """Wake the callers that still wait, and give each a new future for its result."""

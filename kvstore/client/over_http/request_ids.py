@@ -50,7 +50,8 @@ class RequestIds:
         self._readings: dict[str, _Reading] = {}
         self._without_ids: set[str] = set()
         """The endpoints whose last response had no time, because they do not support request ids."""
-        self._series = Series()
+        self._series = {True: Series(), False: Series()}
+        """One series for writes that start on the event loop, and one for those that start on the calling thread."""
 
     def note_time(self, endpoint: str, headers: Mapping[str, str], took_s: float) -> None:
         """Remember the node's clock from a response. Ids carry the cluster's time, so the client's may be wrong."""
@@ -77,23 +78,26 @@ class RequestIds:
         has_slept = abs(self._clock.wall_ms() - reading.wall_ms - passed_s * 1000) > STEP_MS_MAX
         return None if passed_s > VALID_S or has_slept else reading.node_ms + int(passed_s * 1000)
 
-    def issue(self, endpoint: str) -> Issued | None:
+    def issue(self, endpoint: str, *, is_on_loop: bool = True) -> Issued | None:
         """Return a new id, or None if that node has not yet shown its clock and its support for ids."""
         if (now_ms := self._node_ms(endpoint)) is None:
             return None
-        if now_ms < self._series.created_ms - STEP_MS_MAX:  # Times never decrease within a series.
-            self._series = Series()
-        series = self._series
+        series = self._series[is_on_loop]
+        if now_ms < series.created_ms - STEP_MS_MAX:  # Times never decrease within a series.
+            series = self._series[is_on_loop] = Series()
         number = series.next_number
         series.next_number += 1
         series.created_ms = max(series.created_ms, now_ms)
         series.unfinished[number] = None
-        key = request_ids.text_of(series.client, number, series.created_ms, next(iter(series.unfinished)))
-        return Issued(key, series, number)
+        # Outside the loop, min() is used because it is atomic: the loop may be finishing an interrupted write.
+        lowest = next(iter(series.unfinished)) if is_on_loop else min(series.unfinished)
+        return Issued(request_ids.text_of(series.client, number, series.created_ms, lowest), series, number)
 
     def finish(self, issued: Issued, *, is_known: bool) -> None:
         """End a write. If its outcome is unknown, its series ends too, so that nodes keep its result for a retry."""
         if is_known:
             del issued.series.unfinished[issued.number]
-        elif issued.series is self._series:
-            self._series = Series()
+            return
+        for is_on_loop in (True, False):
+            if self._series[is_on_loop] is issued.series:
+                self._series[is_on_loop] = Series()

@@ -44,6 +44,9 @@ LOCKS_PAGE = "1000"
 class HttpStore:
     """The nodes at these addresses. The methods are described in client/store.py."""
 
+    can_start_on_calling_thread = True
+    """Once the store is open, a call for keys may start outside the event loop: see client/calling_thread.py."""
+
     def __init__(
         self,
         endpoints: str | Iterable[str],

@@ -1,0 +1,115 @@
+"""Runs a synchronous call for a key on the caller's own thread, as long as nothing slow happens.
+
+Handing a call to the background event loop costs more processor time than the request itself. So if no other thread is
+making such a call on this client, the caller runs the coroutine of AsyncKeys itself, and the store sends the first
+attempt over a blocking socket. When the store needs the event loop, for a timer, a probe or a retry, it suspends the
+coroutine with `await asyncio.sleep(0)`, and the loop continues that same coroutine. Concurrent calls go to the loop
+from the start, where they share requests.
+
+No lock is held meanwhile, so a signal handler may use the client, and a stopped caller does not delay lease renewals.
+In return, whatever a store does before it suspends must be safe while the loop runs in another thread.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import select
+import sys
+import weakref
+from collections.abc import Callable, Coroutine, Generator
+from typing import Any, Generic, TypeVar
+
+from kvstore.client.asynchronous import AsyncClient
+from kvstore.client.background_loop import BackgroundLoop, closed_during_call
+from kvstore.client.keys import AsyncKeys
+from kvstore.client.store import Store
+from kvstore.client.values import Consistency
+
+Result = TypeVar("Result")
+
+_instances: weakref.WeakSet[CallingThread] = weakref.WeakSet()
+
+
+class CallingThread:
+    """Chooses the thread for each call of AsyncKeys that one synchronous client makes."""
+
+    def __init__(
+        self, client: AsyncClient, background: BackgroundLoop, store: Store, consistency: Consistency | None
+    ) -> None:
+        self._client, self._background, self._keys = client, background, _KeysOfOpenStore(store, consistency)
+        self._is_supported = getattr(store, "can_start_on_calling_thread", False)
+        self.calls: set[object] = set()
+        """One marker for each call in progress."""
+        _instances.add(self)
+
+    def run(self, work: Callable[[AsyncKeys], Coroutine[Any, Any, Result]]) -> Result:
+        """Run the call, and return its result."""
+        marker = object()
+        try:
+            self.calls.add(marker)
+            if len(self.calls) > 1 or not self._may_start_here():
+                return self._background.run(lambda: work(self._client))
+            coroutine = work(self._keys)
+            try:
+                coroutine.send(None)
+            except StopIteration as done:
+                result: Result = done.value
+                return result
+            return self._continue_on_loop(coroutine)
+        finally:
+            self.calls.discard(marker)
+
+    def _may_start_here(self) -> bool:
+        """Return False under gevent, where poll() would block all greenlets, and on Windows, which lacks it."""
+        if not self._is_supported or "gevent.monkey" in sys.modules or not hasattr(select, "poll"):
+            return False
+        loop = self._background.loop
+        return loop is not None and self._client._is_open_on(loop) and asyncio._get_running_loop() is not loop  # noqa: SLF001
+
+    def _continue_on_loop(self, coroutine: Coroutine[Any, Any, Result]) -> Result:
+        suspended = _Suspended(coroutine)
+        try:
+            return self._background.run(suspended.resume)
+        except RuntimeError:
+            if suspended.is_resumed:
+                raise
+            coroutine.close()
+            raise closed_during_call() from None  # The first attempt may have been sent.
+
+
+class _KeysOfOpenStore(AsyncKeys):
+    """The calls for keys on a store that is known to be open. They need no event loop to find the store."""
+
+    def __init__(self, store: Store, consistency: Consistency | None) -> None:
+        super().__init__(consistency)
+        self._store = store
+
+    async def _opened(self) -> Store:
+        return self._store
+
+
+class _Suspended(Generic[Result]):
+    """Makes a coroutine that has already started awaitable. Python refuses a plain `await` of it."""
+
+    def __init__(self, coroutine: Coroutine[Any, Any, Result]) -> None:
+        self._coroutine = coroutine
+        self.is_resumed = False
+
+    def __await__(self) -> Generator[Any, None, Result]:
+        return self._coroutine.__await__()
+
+    async def resume(self) -> Result:
+        """Run the rest of the coroutine."""
+        self.is_resumed = True
+        return await self
+
+
+def _forget_calls() -> None:
+    """Forget the calls of the parent's threads in a forked child, where they never end."""
+    for instance in _instances:
+        instance.calls.clear()
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_forget_calls)
