@@ -14,6 +14,7 @@ LOGGED = "logged"
 CLUSTER_TIME = "KV-Time"
 """The response header with the node's clock in Unix milliseconds. It is sent once all members support request ids."""
 _FIELDS = re.compile(re.escape(PREFIX) + "-".join(["([0-9a-f]{1,15})"] * 4))
+_HEXADECIMAL = (16, 16, 16, 16)
 _CREATED_MS = range(EPOCH_MS + 1, EPOCH_MS + (1 << 40))
 
 
@@ -26,6 +27,6 @@ def parse(text: str, checksum: int) -> RequestId | None:
     """Return the id that an idempotency key stands for, or None if it is an ordinary key."""
     if (fields := _FIELDS.fullmatch(text)) is None:
         return None
-    client, number, created_ms, finished_below = (int(field, 16) for field in fields.groups())
+    client, number, created_ms, finished_below = map(int, fields.groups(), _HEXADECIMAL)
     is_valid = created_ms in _CREATED_MS and finished_below <= number
     return RequestId(client, number, created_ms, finished_below, checksum) if is_valid else None

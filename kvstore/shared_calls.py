@@ -14,11 +14,17 @@ RESPONSE_BYTES_MAX = 64 << 10
 SEND_ALONE = 0
 """The status of a read whose value is larger. The client repeats that read in a request of its own."""
 HEADERS = frozenset(
-    {"Content-Type", "If-Match", "If-None-Match", "Idempotency-Key", "KV-Turn", "KV-Lock-Token"}
+    {"Content-Type", "If-Match", "If-None-Match", "Idempotency-Key", "KV-Turn", "KV-Lock-Token", "KV-New-Token"}
     | {"traceparent", "tracestate"}
 )
 """The headers that a call may have. It inherits Host and Authorization from the shared request."""
-_PATHS = {"GET": (KEYS,), "PUT": (KEYS, LOCKS), "DELETE": (KEYS, LOCKS), "POST": (INCR, APPEND, TOUCH, GETSET, TXN)}
+PATHS = {
+    "GET": (KEYS,),
+    "PUT": (KEYS, LOCKS),
+    "DELETE": (KEYS, LOCKS),
+    "POST": (INCR, APPEND, TOUCH, GETSET, TXN, LOCKS),
+}
+"""The routes that a call may have, by method."""
 
 
 class Call(Struct, array_like=True, gc=False):
@@ -42,5 +48,5 @@ class CallResponse(Struct, array_like=True, gc=False):
 
 
 def may_share(method: str, target: str) -> bool:
-    """Return True if a request to this route may be a call. Routes that can wait for minutes may not."""
-    return target.startswith(_PATHS.get(method, ()))
+    """Return True if a request to this route may be a call. A call for a lock must not ask to wait."""
+    return target.startswith(PATHS.get(method, ()))

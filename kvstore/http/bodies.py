@@ -215,7 +215,7 @@ def decode_json(body: bytes | msgspec.Raw, kind: type[T]) -> T:
 def refuse_ambiguity(body: bytes) -> None:
     """Raises Problem bad-json for a field that stands twice in its object: parsers differ on which one counts."""
     try:
-        json.loads(body.decode(), object_pairs_hook=_refuse_duplicates, parse_int=_any_number, parse_float=_any_number)
+        _check_fields(body.decode())
     except UnicodeDecodeError:
         raise _bad(_NOT_UTF8) from None
     except json.JSONDecodeError as fault:
@@ -255,6 +255,11 @@ def _refuse_duplicates(pairs: list[tuple[str, Any]]) -> None:
         names = [name for name, _ in pairs]
         twice = next(name for name in names if names.count(name) > 1)
         raise ValueError(f"field {twice!a:.40} stands there more than once")
+
+
+_check_fields = json.JSONDecoder(
+    object_pairs_hook=_refuse_duplicates, parse_int=_any_number, parse_float=_any_number
+).decode
 
 
 def _bad(why: str) -> Problem:

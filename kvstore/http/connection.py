@@ -1,9 +1,9 @@
 """Connections: the quick lane in front of aiohttp's handler, how many there may be, how long one may say nothing, and
 who hears of its end.
 
-A plain request for a key whose head was here before (known_heads.py) is begun in the turn of the loop in which it
-came, without a parser or a task, and answered in the one in which its outcome is known. Everything else is aiohttp's,
-byte for byte. Two rules keep requests apart, and answers in order:
+A plain request for a key, a transaction or a lock, whose head was here before (known_heads.py), starts in the event
+loop iteration in which it arrives, without aiohttp's parser. Gets and puts also need no task. Everything else is
+aiohttp's, byte for byte. Two rules keep requests apart, and answers in order:
 
 - The lane takes a request only where aiohttp has answered all that it was given. So the bytes that it was given are
   kept until it has begun the request that they are.
@@ -90,18 +90,18 @@ class WaitingClient:
 
 
 @contextlib.contextmanager
-def waiting_client(request: web.BaseRequest, waits: bool) -> Iterator[WaitingClient]:
-    """The request's client, for as long as the block lasts. waits: whether that may be long."""
-    connection = cast(Connection, request.protocol)
+def waiting_client(connection: Connection, waits: bool) -> Iterator[WaitingClient]:
+    """Track the client of a request for as long as the block lasts. Only a client that `waits` gets callbacks."""
     client = WaitingClient(connection, waits)
-    connection.client = client
     if waits:
+        connection.client = client
         _probe(connection.transport)
         connection.close_if_deaf()
     try:
         yield client
     finally:
-        connection.client = None
+        if waits:
+            connection.client = None
         client.answered()
 
 
@@ -134,7 +134,7 @@ class Connection(web.RequestHandler):
         """The transport, which aiohttp forgets when it closes it, though there may be something left to write."""
         self.client: WaitingClient | None = None
         """Whoever waits at the other end, to be told of the connection's end."""
-        self.other_end = Client()
+        self.other_end = Client(connection=self)
         self.has_spoken = False
         self.is_answering = False
         """Whether the lane has a request, or an answer that its client has not read."""

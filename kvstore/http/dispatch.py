@@ -113,6 +113,7 @@ class Client:
     turns: dict[bytes, int] = field(default_factory=dict)
     """Of the keys at which another wrote before he did, what he was told for his next try."""
     transport: asyncio.BaseTransport | None = None
+    connection: asyncio.BaseProtocol | None = None
 
 
 class Onlooker(Protocol):
@@ -240,7 +241,9 @@ class Dispatcher:
 
     def begin_call(self, head: StraightHead, body: bytes, client: Client, on_answer: Callable[[Answer], None]) -> None:
         """Answer one call of a shared request (calls.py). Its response is always an ordinary Answer."""
-        self._begin(Visit(self, head, head.parsed, client, on_answer), body)
+        visit = Visit(self, head, head.parsed, client, on_answer)
+        visit.is_call = True
+        self._begin(visit, body)
 
     def _begin(self, visit: Visit, body: bytes, reading: asyncio.Future[bool] | None = None) -> None:
         if reading is not None:
@@ -248,7 +251,7 @@ class Dispatcher:
         try:
             route = self.enter(visit, visit.head)
             visit.begin()
-            if route.begin is None:  # a call in a shared request
+            if route.begin is None:
                 visit.body = body
                 visit.follow(route.serve(visit))
             else:
@@ -363,6 +366,8 @@ class Dispatcher:
         is_noted = self._log_requests or self._audit is not None
         if refusal.admission is None or self.draining or is_noted or REQUEST_ID in head.headers:
             return
+        if IDEMPOTENCY_KEY in head.headers:  # Requests with different keys share `parsed`.
+            return
         parts = answer.wire(head).split(visit.request_id.encode())
         head.parsed[head.method] = _Refused(refusal.admission, parts, visit.started_s + SAME_S)
 
@@ -463,8 +468,8 @@ class Visit:
     nobody's load."""
 
     __slots__ = ("_began_s", "_dispatcher", "_on_answer", "_reservation", "admission", "body", "body_bytes", "caller",
-                 "choice", "client", "deeds", "has_read_tokens", "has_record", "has_waited", "head", "is_compared",
-                 "is_replay_only", "keys", "level", "name",
+                 "choice", "client", "deeds", "has_read_tokens", "has_record", "has_waited", "head", "is_call",
+                 "is_compared", "is_replay_only", "keys", "level", "name",
                  "over_s", "parsed", "query", "request_id", "route", "session", "started_s")  # fmt: skip
 
     name: Any
@@ -506,6 +511,8 @@ class Visit:
         """Where it was read before its route asks for it."""
         self.is_replay_only = self.has_record = self.is_compared = False
         """Whether it may only be replayed; whether it has an idempotency record; whether that was compared."""
+        self.is_call = False
+        """True for a call of a shared request, which has no connection of its own."""
         self.session: sessions.Versions | None = None
         given = head.headers.get(REQUEST_ID)
         self.request_id = given if given is not None and _SANE_ID.fullmatch(given) else dispatcher.next_id()
@@ -609,12 +616,24 @@ class Visit:
                 if (result := await work) is not None:
                     self.tell(result)
             except Exception as fault:
-                if self.may_replay(fault):
+                if isinstance(fault, ConnectionError) and self._is_disconnected:
+                    self._drop()
+                elif self.may_replay(fault):
                     self.follow(self.replay(fault))
                 else:
                     self.tell(self.failed(fault))
 
         self.service.tasks.spawn(answer(), "answer a request")
+
+    @property
+    def _is_disconnected(self) -> bool:
+        return self.client.transport is None or self.client.transport.is_closing()
+
+    def _drop(self) -> None:
+        """End a request whose client has gone. Its connection or shared request still needs a response to finish."""
+        if (on_answer := self._on_answer) is not None:
+            self.end(None)
+            on_answer(Answer(HTTPStatus.BAD_REQUEST, "", b""))
 
     @property
     def _has_request_id(self) -> bool:

@@ -10,16 +10,19 @@ has sent before.
 from __future__ import annotations
 
 import re
-from typing import Any
+from typing import Any, TypeVar
 
 from aiohttp import hdrs, web
-from multidict import CIMultiDict, CIMultiDictProxy
+from multidict import CIMultiDictProxy
 
-from kvstore import sessions
+from kvstore import sessions, shared_calls
 from kvstore.http.answers import StraightHead
 from kvstore.http.conditions import KV_FENCE
 from kvstore.paths import CALLS, KEYS
 from kvstore.tracing import story
+
+Key = TypeVar("Key")
+Head = TypeVar("Head")
 
 HEADS_MAX = 512
 HEAD_BYTES_MAX = 1_024
@@ -27,20 +30,24 @@ HEAD_BYTES_MAX = 1_024
 PARSED_MAX = 64
 """What is remembered with one head, by route and query."""
 _BLANK_LINE = b"\r\n\r\n"
+_REST = rb"[A-Za-z0-9._~!$&'()*+,;=:@%/?-]{0,4000}"
+_PATHS = {**shared_calls.PATHS, "HEAD": (KEYS,), "POST": (*shared_calls.PATHS["POST"], CALLS)}
+"""The routes that need nothing of aiohttp's request: those that can be calls, and shared requests themselves."""
 _KEY_LINE = re.compile(
-    rb"(GET|HEAD|PUT|POST(?= %b )) (%b[A-Za-z0-9._~!$&'()*+,;=:@%%/?-]{1,4000}|(?<=POST )%b) HTTP/1\.1\r\n"
-    % (CALLS.encode(), KEYS.encode(), CALLS.encode())
+    rb"(%b) (%b) HTTP/1\.1\r\n"
+    % ("|".join(f"{method}(?= (?:{'|'.join(paths)}))" for method, paths in _PATHS.items()).encode(), _REST)
 )
 """The characters of RFC 3986, but for those that aiohttp's parser has a word to say about. So it has of long lines."""
 _CHANGING = re.compile(
-    rb"\r\n(Content-Length|If-Match|If-None-Match|KV-Turn|Idempotency-Key|X-Request-Id|Traceparent)"
+    rb"\r\n(Content-Length|If-Match|If-None-Match|KV-Turn|Idempotency-Key|X-Request-Id|Traceparent"
+    rb"|KV-Lock-Token|KV-New-Token)"
     rb": ([!-~]{1,128})(?=\r\n)",
     re.IGNORECASE,
 )
 """Headers that have another value each time, of characters that the parser leaves as they are."""
-_CUT_OUT = rb"\r\n\1: \0"
-"""Stands for such a value; no head may have a NUL."""
-_METHODS = {b"GET": "GET", b"HEAD": "HEAD", b"PUT": "PUT", b"POST": "POST"}
+_NOT_PARSED = frozenset({"content-length", "idempotency-key", "kv-lock-token", "kv-new-token"})
+"""Nothing in `KnownHead.parsed` depends on the values of these headers."""
+_METHODS = {method.encode(): method for method in _PATHS}
 _OUT_OF_THE_ORDINARY = (hdrs.TRANSFER_ENCODING, hdrs.EXPECT, hdrs.UPGRADE, KV_FENCE, sessions.HEADER, story.HEADER)
 """What asks for more than an answer to the bytes that are here."""
 
@@ -56,12 +63,25 @@ class KnownHead:
         """See StraightHead."""
 
 
+class _Template:
+    """A known head, and the names of its headers whose values change from request to request."""
+
+    __slots__ = ("head", "length_at", "names", "shares_parsed")
+
+    def __init__(self, head: KnownHead, names: list[str]) -> None:
+        lowered = [name.lower() for name in names]
+        self.head = head
+        self.names = names
+        self.length_at = lowered.index("content-length") if "content-length" in lowered else None
+        self.shares_parsed = _NOT_PARSED.issuperset(lowered)
+
+
 class KnownHeads:
     """Those of all connections."""
 
     def __init__(self) -> None:
         self._known: dict[bytes, KnownHead] = {}
-        self._alike: dict[bytes, KnownHead] = {}
+        self._alike: dict[tuple[bytes, ...], _Template] = {}
         """By their lines without the values that change."""
 
     def request(self, data: bytes) -> tuple[StraightHead, bytes] | None:
@@ -90,29 +110,34 @@ class KnownHeads:
         if end > at:
             known = KnownHead(headers, len(data) - end - 2, {})
             _remember(self._known, data[at:end], known)
-            _remember(self._alike, _CHANGING.sub(_CUT_OUT, data[at:end]), known)
+            parts = _CHANGING.split(data[at:end])
+            del parts[2::3]
+            names = [name.decode() for name in parts[1::2]]
+            if all(len(headers.getall(name, ())) == 1 for name in names):
+                _remember(self._alike, tuple(parts), _Template(known, names))
 
     def _like(self, lines: bytes) -> KnownHead | None:
         """The head with these lines, where one is known that differs in such values only."""
-        like = self._alike.get(_CHANGING.sub(_CUT_OUT, lines))
-        if like is None or b"\0" in lines:
+        parts = _CHANGING.split(lines)  # text, name, value, text, name, value, ..., text
+        values = parts[2::3]
+        del parts[2::3]
+        if (template := self._alike.get(tuple(parts))) is None:
             return None
-        values = {name.decode().lower(): value.decode() for name, value in _CHANGING.findall(lines)}
-        length = values.pop("content-length", "0")
+        like = template.head
+        length = b"0" if template.length_at is None else values[template.length_at]
         if not length.isdigit():
             return None
-        if not values:
+        if len(values) == 1 and template.length_at is not None:
             known = KnownHead(like.headers, int(length), like.parsed)
             _remember(self._known, lines, known)
             return known
-        headers = CIMultiDict(like.headers)
-        if any(len(headers.getall(name)) > 1 for name in values):
-            return None
-        headers.update(values)
-        return KnownHead(CIMultiDictProxy(headers), int(length), {})
+        headers = like.headers.copy()
+        for name, value in zip(template.names, values, strict=True):
+            headers[name] = value.decode()
+        return KnownHead(CIMultiDictProxy(headers), int(length), like.parsed if template.shares_parsed else {})
 
 
-def _remember(heads: dict[bytes, KnownHead], lines: bytes, known: KnownHead) -> None:
+def _remember(heads: dict[Key, Head], key: Key, head: Head) -> None:
     if len(heads) >= HEADS_MAX:
         heads.clear()
-    heads[lines] = known
+    heads[key] = head

@@ -10,11 +10,12 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 from msgspec import Raw
 
 from kvstore.access.rights import Right
+from kvstore.checks import bad
 from kvstore.cluster.locks import outcomes
 from kvstore.cluster.locks.lock_state import Wish, token_digest
 from kvstore.cluster.locks.vote import Decision, Voted
@@ -23,7 +24,7 @@ from kvstore.errors import KvstoreError
 from kvstore.http import bodies
 from kvstore.http.access import Page, page_within
 from kvstore.http.answers import Answer, Problem, json_answer, problem_of
-from kvstore.http.connection import WaitingClient, waiting_client
+from kvstore.http.connection import Connection, WaitingClient, waiting_client
 from kvstore.http.dispatch import Visit
 from kvstore.metrics import Metrics
 from kvstore.told import lock_held, lock_lost, rfc3339
@@ -83,7 +84,9 @@ class Leases:
         token = bodies.new_token(visit.head.headers)
         wish = Wish(asked.owner, token_digest(token), asked.ttl_ms, asked.permits)
         visit.has_waited = asked.wait_s > 0
-        with waiting_client(visit.request, visit.has_waited) as client:
+        if visit.has_waited and visit.is_call:
+            raise bad("wait", "a call of a shared request cannot wait; send it as a request of its own")
+        with waiting_client(cast(Connection, visit.client.connection), visit.has_waited) as client:
             outcome = await self._acquire(visit, wish, asked.wait_s, client)
             try:
                 if not client.is_here:

@@ -148,7 +148,7 @@ class Stream(Answer):
         """See Answer."""
         assert self.watch is not None
         try:
-            with waiting_client(self._request, waits=True) as client:
+            with waiting_client(self._connection, waits=True) as client:
                 client.when_gone(lambda: self.end("its client has gone"))
                 framing = "Transfer-Encoding: chunked\r\n" if self._is_chunked else ""
                 self._write(

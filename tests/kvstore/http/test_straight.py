@@ -229,7 +229,6 @@ async def test_nor_does_the_task_begin_the_second_when_it_has_its_first_turn(nod
     [
         (b"GET /livez" + VERSION + b"\r\n", 200),
         (b"GET /v1/kv?limit=1" + VERSION + b"\r\n", 200),
-        (b"DELETE /v1/kv/k" + VERSION + b"\r\n", 200),
         (b"POST /v1/kv/k" + VERSION + b"\r\n", 405),
         (b"GET /v1/kv/k" + VERSION + b'KV-Fence: "l"; 1\r\n\r\n', 400),
         (put(b"k", b"v", b'KV-Fence: "l"; 1\r\n'), 400),
