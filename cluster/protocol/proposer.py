@@ -178,12 +178,12 @@ class Proposer:
                 return Uncertain(NONE, (), is_id_reused=step is retries.Status.REUSED and not self.may_be_applied)
             base, record = step
             is_changed = base is not told or self.may_be_applied
-            if is_changed:
-                agreed = ()  # nobody has this tombstone, mark or log yet, or an earlier accept must be ruled out
-            if self.sent is not None:
-                agreed = ()  # ours may be on a minority: only a newer record on a majority rules it out
-                if record is None and base is None:
-                    return Uncertain(self.sent, ())
+            if is_changed or self.sent is not None:
+                # Nobody has this tombstone, mark or log yet, or an earlier accept of ours may be on a minority. Only a
+                # newer record on a majority rules that out.
+                agreed = ()
+            if self.sent is not None and record is None and base is None:
+                return Uncertain(self.sent, ())
             renew = self._is_renewal and base is not None
             is_prepared = prepared is not None and ballot == prepared.ballot
             may_ask = not (renew or is_changed) and self.sent is None and self.is_shown_by_reads(base, is_prepared)
@@ -192,6 +192,8 @@ class Proposer:
             if record is None and agreed and not renew:
                 self._keep_unspent(ballot, base)
                 return Refuted(base, agreed)
+            if record is None and base is None and is_prepared:
+                continue  # The key may exist by now. An absence cannot be proposed again, so a prepare has to show.
             ended = yield from self._accept(ballot, base, record)
             if ended is not None:
                 return ended

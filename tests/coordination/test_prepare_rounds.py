@@ -11,7 +11,7 @@ from kvstore.cluster.coordination.writing import primary
 from kvstore.cluster.coordination.writing.batch import batch_of_one
 from kvstore.cluster.coordination.writing.company import ALONE_S
 from kvstore.cluster.levels import Level
-from kvstore.cluster.protocol.changes import Put
+from kvstore.cluster.protocol.changes import SETTLE, Put
 from kvstore.cluster.protocol.messages import Accept, AcceptMany, Prepare, PrepareMany, PromisedMany, Read
 from kvstore.cluster.protocol.prepared import PREPARED_MS_MAX
 from kvstore.cluster.requests import Condition, ConditionKind, Conflict, Fence, Found, Unknown, WriteOutcome, Written
@@ -131,6 +131,21 @@ async def test_a_primary_that_missed_a_write_holds_a_condition_against_the_newes
     outcome = await cluster.put(0, key, b"first", condition=Condition(ConditionKind.IF_ABSENT))
     assert isinstance(outcome, Conflict)
     assert outcome.version == ballot
+
+
+async def test_a_key_that_was_prepared_while_absent_is_settled_after_others_have_written_it() -> None:
+    cluster = await form_cluster()
+    (key,) = keys_of(cluster, 1)
+    outcomes: list[object] = []
+    deadline_s = asyncio.get_running_loop().time() + 5
+    cluster.nodes[0].context.submit(key, SETTLE, 2, deadline_s, outcomes.append)
+    await asyncio.sleep(TURN_S)
+    ballot = higher(cluster, 1)
+    for slot in (1, 2):
+        await cluster.ask(slot, Accept(key, Record(ballot, ballot, False, b"new"), NONE))
+    cluster.nodes[0].context.submit(key, SETTLE, 2, deadline_s, outcomes.append)
+    await asyncio.sleep(1)
+    assert [outcome.record and outcome.record.value for outcome in outcomes] == [None, b"new"]
 
 
 async def test_one_replica_that_has_promised_to_another_is_not_needed() -> None:
