@@ -273,7 +273,11 @@ class OutcomeUnknown(KvstoreError):
 
     @property
     def idempotency_key(self) -> str | None:
-        """The same call with this, within ten minutes, tells what became of it. None where it was sent without."""
+        """Return the key with which a repeated call finds out the outcome, or None if the write had no key.
+
+        Repeat the call at once. The result is kept for ten minutes at most, and if the client chose the key, later
+        writes can erase it sooner. The outcome then stays unknown.
+        """
         return self._known("idempotency_key", str)
 
     @property

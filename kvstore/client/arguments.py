@@ -20,7 +20,7 @@ from uuid import UUID
 
 import msgspec
 import orjson
-from msgspec import UNSET, UnsetType
+from msgspec import NODEFAULT, UNSET, UnsetType
 from msgspec.structs import asdict, replace
 
 from kvstore.client.values import Compare, Count, Fence, Fencing, Found, Operation, Put, Step
@@ -196,6 +196,10 @@ _CHECKS: dict[str, Callable[[Any], object]] = {
     "max": partial(maybe, whole_of, "max"),
 }
 """By the field of an operation."""
+_VALID_DEFAULTS = {"if_match": UNSET, "create": False, "keep_ttl": False} | dict.fromkeys(
+    ("fence", "ttl", "content_type", "min", "max")
+)
+"""The values that the checks would return unchanged. Most fields have them, so skipping those checks saves time."""
 
 
 def checked(operation: S) -> S:
@@ -203,7 +207,10 @@ def checked(operation: S) -> S:
     kind = type(operation)
     if not issubclass(kind, Step):
         raise TypeError(f"an operation is a Put, Get, Delete, Incr, Append, Touch or GetSet, not {kind.__name__}")
-    fields: dict[str, Any] = {name: _CHECKS[name](given) for name, given in asdict(operation).items()}
+    fields = asdict(operation)
+    for name, given in fields.items():
+        if given is not _VALID_DEFAULTS.get(name, NODEFAULT):
+            fields[name] = _CHECKS[name](given)
     if fields.get("create"):
         fields |= {"if_match": condition_of(fields["if_match"], create=True), "create": False}
     return replace(operation, **fields)

@@ -42,6 +42,7 @@ UNSHARED_S = 30.0
 """How long calls go alone to an endpoint that refused a shared request, as a proxy in front of a node may."""
 NEXT_ADDRESS_S = 0.25
 """When a host name has several addresses, the next is tried in parallel after this time (RFC 8305)."""
+READ_BYTES = 256 << 10
 _JSON = {"Content-Type": "application/json"}
 _encode = msgspec.json.Encoder().encode
 _decode_lines = msgspec.json.Decoder(CallResponse).decode_lines
@@ -90,6 +91,8 @@ class Pipeline:
         self._addresses, self._credentials = general.addresses, general.credentials
         self.on_response = on_response
         self.loop = asyncio.get_running_loop()
+        self.read_buffer = memoryview(bytearray(READ_BYTES))
+        """All connections read into this buffer, and copy their bytes out at once."""
         self._queued: defaultdict[str, list[Exchange]] = defaultdict(list)
         self._idle: defaultdict[str, list[_Connection]] = defaultdict(list)
         self._busy: set[_Connection] = set()
@@ -328,7 +331,7 @@ def _resolve_all(exchanges: list[Exchange], result: Result) -> None:
         exchange.resolve(result)
 
 
-class _Connection(asyncio.Protocol):
+class _Connection(asyncio.BufferedProtocol):
     """A connection that carries one HTTP request at a time, which may be a shared one."""
 
     _transport: asyncio.Transport
@@ -404,10 +407,18 @@ class _Connection(asyncio.Protocol):
             _resolve_all(self._exchanges, NoNodeReachable(fault, is_lasting=True))
         if self._exchanges and error is None:
             self._parser.feed_eof()
-            self.data_received(b"")
+            self._receive(b"")
         self.close(str(error or "Server disconnected"))
 
-    def data_received(self, data: bytes) -> None:
+    def get_buffer(self, sizehint: int) -> memoryview:
+        """Return the buffer to read into. Without one, asyncio allocates 256 KiB for every read."""
+        return self._pipeline.read_buffer
+
+    def buffer_updated(self, nbytes: int) -> None:
+        """Parse the bytes that were read."""
+        self._receive(bytes(self._pipeline.read_buffer[:nbytes]))
+
+    def _receive(self, data: bytes) -> None:
         """Parse the response, and resolve the calls whose results are complete."""
         parser, exchanges = self._parser, self._exchanges
         if not exchanges:

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Mapping
-from typing import NamedTuple
+
+from msgspec import Struct
 
 from kvstore import request_ids
 from kvstore.cluster.clock import SystemClock
@@ -16,7 +17,7 @@ VALID_S = 3_600.0
 STEP_MS_MAX = 1_000
 
 
-class _Reading(NamedTuple):
+class _Reading(Struct, frozen=True, gc=False):
     """A node's clock, and both clocks of this machine at that moment."""
 
     node_ms: int
@@ -34,7 +35,7 @@ class Series:
         """The numbers of the writes that may still be retried, in ascending order."""
 
 
-class Issued(NamedTuple):
+class Issued(Struct, frozen=True, gc=False):
     """An id that was handed out."""
 
     key: str

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-import secrets
+import os
+import re
 from base64 import b64encode
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -28,6 +29,8 @@ _CONTROL_BYTES = bytes(set(range(32)) - set(b"\b\t\n\f\r"))
 _SHORT_VALUE_BYTES = 1_024
 _OLDER_BODY_BYTES_MAX = 16 << 20
 """The largest batch body that older nodes accept."""
+_NEEDS_NO_QUOTING = re.compile(r"[A-Za-z0-9_.~/-]*").fullmatch
+_WITH_VALUE = (Put, Append, GetSet)
 _ROUTES = {
     Get: ("GET", paths.KEYS),
     Put: ("PUT", paths.KEYS),
@@ -41,6 +44,9 @@ _ROUTES = {
 
 def query_of(terms: Terms, **more: str | int | None) -> dict[str, str]:
     """The parameters that were chosen."""
+    has_versions = terms.at_least is not None or terms.newer_than is not None
+    if not (more or has_versions) and terms.r is None and terms.w is None:
+        return {} if terms.consistency is None else {"consistency": str(terms.consistency)}
     told = {**more, "consistency": terms.consistency, "r": terms.r, "w": terms.w}
     told |= {"at-least": terms.at_least, "newer-than": terms.newer_than}
     return {name: str(value) for name, value in told.items() if value is not None}
@@ -49,11 +55,13 @@ def query_of(terms: Terms, **more: str | int | None) -> dict[str, str]:
 def request_of(step: Step, terms: Terms, *, may_repeat: bool = False) -> Request:
     """What reads or writes one key."""
     method, before = _ROUTES[type(step)]
-    path, query, headers, body = before + quote(step.key, safe="/"), query_of(terms), _conditions(step), b""
+    path = before + (step.key if _NEEDS_NO_QUOTING(step.key) else quote(step.key, safe="/"))
+    query, headers, body = query_of(terms), _conditions(step), b""
     if isinstance(step, Get):
         return Request(method, path, query, headers)
-    query |= {name.replace("_", "-"): str(value).lower() for name, value in _particulars(step).items()}
-    if isinstance(step, Put | Append | GetSet):
+    for name, value in _particulars(step).items():
+        query[name.replace("_", "-")] = str(value).lower()
+    if isinstance(step, _WITH_VALUE):
         headers["Content-Type"], body = step.content_type or DEFAULT_CONTENT_TYPE, bytes_of(step.value)
     # Over one version it is made once at most, however often it is sent: that version is gone for good then.
     may_repeat = may_repeat or (isinstance(step.if_match, str) and step.if_match != "*")
@@ -79,7 +87,7 @@ def keyed(request: Request, terms: Terms, *, by_itself: bool = True) -> Request:
     if terms.idempotency_key is not None:
         return replace(request, idempotency_key=terms.idempotency_key)
     if by_itself and terms.consistency in (None, "strong"):
-        return replace(request, idempotency_key=paths.RANDOM_KEY + secrets.token_hex(16), is_key_optional=True)
+        return replace(request, idempotency_key=paths.RANDOM_KEY + os.urandom(16).hex(), is_key_optional=True)
     return request
 
 
@@ -115,9 +123,9 @@ def batch_body(operations: Sequence[Step]) -> bytes:
 def operation_json(operation: Step, encode: Callable[[bytes], dict[str, str]] | None = None) -> dict[str, Any]:
     """An operation as batches and transactions have it."""
     told: dict[str, Any] = {"op": type(operation).__name__.lower(), "key": operation.key, **_particulars(operation)}
-    if not isinstance(operation, Get | Delete) and operation.ttl is not None:
+    if not isinstance(operation, (Get, Delete)) and operation.ttl is not None:
         told["ttl"] = duration_text(operation.ttl)
-    if isinstance(operation, Put | Append | GetSet):
+    if isinstance(operation, _WITH_VALUE):
         told |= (encode or _shortest_members)(bytes_of(operation.value))
         if operation.content_type is not None:
             told["content_type"] = operation.content_type
@@ -145,14 +153,12 @@ def _escape_bytes(value: bytes) -> int:
 
 def _particulars(step: Step) -> dict[str, int | str]:
     """What only some kinds have, by its name in JSON."""
-    match step:
-        case Incr(by=by, min=least, max=most):
-            return {name: number for name, number in (("by", by), ("min", least), ("max", most)) if number is not None}
-        case Touch(ttl=None):
-            return {"ttl": "never"}
-        case Put(keep_ttl=True) | GetSet(keep_ttl=True):
-            return {"keep_ttl": True}
-    return {}
+    if isinstance(step, (Put, GetSet)):
+        return {"keep_ttl": True} if step.keep_ttl else {}
+    if isinstance(step, Incr):
+        numbers = {"by": step.by, "min": step.min, "max": step.max}
+        return {name: number for name, number in numbers.items() if number is not None}
+    return {"ttl": "never"} if isinstance(step, Touch) and step.ttl is None else {}
 
 
 def _comparison_json(comparison: Compare) -> dict[str, Any]:

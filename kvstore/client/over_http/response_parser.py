@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import lru_cache
+
 from multidict import CIMultiDict
 
 HEAD_BYTES_MAX = 64 << 10
@@ -10,8 +12,13 @@ _UNTIL_CLOSED = 1 << 62
 
 def parse_headers(lines: str) -> CIMultiDict[str]:
     """Parse header lines that each end with CRLF."""
-    fields = [line.partition(":") for line in lines.split("\r\n")[:-1]]
-    return CIMultiDict([(name, value.strip()) for name, _, value in fields])
+    return CIMultiDict(list(map(_parse_line, lines.split("\r\n")[:-1])))
+
+
+@lru_cache(128)  # Most lines are the same in every response.
+def _parse_line(line: str) -> tuple[str, str]:
+    name, _, value = line.partition(":")
+    return name, value.strip()
 
 
 class ResponseParser:
