@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 import ssl
 import subprocess
@@ -15,6 +16,7 @@ import pytest
 
 import kvstore
 from kvstore.cli.errors import ExitCode
+from kvstore.client.over_http import blocking
 from kvstore.tls.authority import Authority
 from tests.cluster.cli_runner import Cli
 from tests.cluster.harness import ClusterHarness, wait_until
@@ -75,6 +77,18 @@ def test_the_next_endpoint_is_tried_though_its_health_pages_are_closed(node: Clo
         client.put("k", "v")
     with node.connect(both, token="wrong") as client, pytest.raises(kvstore.NotAllowed):
         client.put("k", "v")
+
+
+@pytest.mark.parametrize("wait_s", [0, 30], ids=["finished by the event loop", "finished by the calling thread"])
+def test_a_call_starts_on_the_calling_thread(node: Closed, monkeypatch: pytest.MonkeyPatch, wait_s: float) -> None:
+    monkeypatch.setattr(blocking, "SLOW_S", wait_s)
+    monkeypatch.setattr(blocking, "CONNECT_S", 30)
+    value = os.urandom(1 << 20)
+    with node.connect() as client:
+        client.get("large")
+        client.put("large", value)
+        assert client.get("large").value == value
+        assert client._async._store._nodes.blocking._idle
 
 
 def test_a_running_client_takes_up_its_renewed_certificate(node: Closed) -> None:

@@ -89,15 +89,16 @@ class RequestIds:
         number = series.next_number
         series.next_number += 1
         series.created_ms = max(series.created_ms, now_ms)
-        series.unfinished[number] = None
-        # Outside the loop, min() is used because it is atomic: the loop may be finishing an interrupted write.
-        lowest = next(iter(series.unfinished)) if is_on_loop else min(series.unfinished)
+        if is_on_loop:
+            series.unfinished[number] = None
+        # Writes on the calling thread run one at a time, so all earlier ones have ended or were interrupted.
+        lowest = next(iter(series.unfinished), number)
         return Issued(request_ids.text_of(series.client, number, series.created_ms, lowest), series, number)
 
     def finish(self, issued: Issued, *, is_known: bool) -> None:
         """End a write. If its outcome is unknown, its series ends too, so that nodes keep its result for a retry."""
         if is_known:
-            del issued.series.unfinished[issued.number]
+            issued.series.unfinished.pop(issued.number, None)
             return
         for is_on_loop in (True, False):
             if self._series[is_on_loop] is issued.series:
