@@ -6,10 +6,11 @@
                                                      nothing of the key, and has to ask
     acquiring a lock with a wait                     nobody in particular: the line is kept by the primary, and who
                                                      waits at another node keeps the place when that one dies
-    listing, batch, transaction                      nobody in particular: a listing asks all nodes anyway, and what a
+    listing, batch                                   nobody in particular: a listing asks all nodes anyway, and what a
                                                      batch hands on travels together: splitting it gains nothing
 
-All of it is read off the request itself, so whoever can send one can have it routed.
+All of this is read from the path and the headers. A transaction has its keys in its body, so the client names the
+lowest of them itself, and sends the transaction to that key's primary.
 """
 
 from __future__ import annotations

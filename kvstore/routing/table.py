@@ -188,6 +188,11 @@ class Router:
         self._is_doubted = False
         self._looking: asyncio.Task[None] | None = None
 
+    @staticmethod
+    def route_to_primary(key: bytes) -> Destination:
+        """Return the route to this key's primary."""
+        return Destination(key, to_primary=True)
+
     async def close(self) -> None:
         """Learns nothing more."""
         self._next_look_s, self._is_closed = float("inf"), True

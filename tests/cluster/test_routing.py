@@ -116,6 +116,14 @@ async def test_what_is_read_from_replicas_is_what_was_written(cluster5: ClusterH
             assert found.receipt.coordinator in _holders(cluster5, key)
 
 
+async def test_a_transaction_goes_to_the_primary_of_its_lowest_key(cluster3: ClusterHarness) -> None:
+    async with routed_client(cluster3.endpoints) as client:
+        before = handed_over(cluster3)
+        for number in range(12):
+            await client.txn([kvstore.Put(f"txn/{number}", "a"), kvstore.Get(f"txn/{number}")])
+    assert handed_over(cluster3) == before
+
+
 def _holders(cluster: ClusterHarness, key: str) -> list[str]:
     client = Client(cluster.http_address("n1"))
     names = client.replicas(key)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+from base64 import b64decode, b64encode
 from collections.abc import AsyncIterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
@@ -104,6 +105,43 @@ async def test_a_cancelled_call_is_not_sent_and_leaves_the_others_alone(relay: R
         calls[3].cancel()
         await asyncio.wait(calls)
         assert [entry.key[-1] async for entry in client.list("cancel/")] == ["0", "1", "2", "4"]
+
+
+async def test_free_locks_are_acquired_in_shared_requests_and_a_held_one_is_waited_for(relay: Relay) -> None:
+    async with kvstore.connect(relay.url, timeout=30) as client:
+        held = client.lock("shared/0")
+        await held.acquire()
+        waiter, *free = [client.lock(f"shared/{number}", wait=60) for number in range(40)]
+        before = relay.requests
+        waiting = asyncio.create_task(waiter.acquire())
+        await asyncio.gather(*(lock.acquire() for lock in free))
+        assert relay.requests - before < 10
+        assert not waiting.done()
+        await held.release()
+        await waiting
+        await asyncio.gather(*(lock.release() for lock in (waiter, *free)))
+
+
+async def test_a_lock_is_not_left_held_by_a_cancelled_call_of_a_shared_request(relay: Relay) -> None:
+    async with kvstore.connect(relay.url, timeout=30) as client:
+        await client.get("cancelled")
+        names = [f"cancelled/{number}" for number in range(5)]
+        calls = [asyncio.create_task(client.lock(name, ttl=600, wait=60).acquire()) for name in names]
+        while b"POST /v1/calls" not in relay.sent:  # noqa: ASYNC110
+            await asyncio.sleep(0)
+        assert all(call.cancel() for call in calls[1:])
+        await asyncio.wait(calls)
+        for name in names[1:]:
+            async with client.lock(name, wait=30):
+                pass
+
+
+def test_a_call_cannot_wait_for_a_lock(clients: dict[str, Client]) -> None:
+    body = b64encode(b'{"owner": "me", "wait": "10s"}').decode()
+    calls = json.dumps([["POST", "/v1/locks/waited", {"Content-Type": "application/json"}, body]]).encode()
+    _, status, _, problem = clients["n1"].call("POST", "/v1/calls", calls, {"Content-Type": "application/json"}).json()
+    assert status == 400
+    assert b"cannot wait" in b64decode(problem)
 
 
 async def test_a_slow_call_does_not_hold_up_the_others(relay: Relay) -> None:

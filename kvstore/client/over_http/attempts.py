@@ -29,7 +29,7 @@ from kvstore.client.over_http.pipeline import Exchange, Pending
 from kvstore.client.over_http.request_ids import Issued
 from kvstore.client.over_http.retry_policy import LEFT_S_MIN, RetryPolicy, refuses_key
 from kvstore.client.over_http.signs_of_life import QUIET_S
-from kvstore.errors import KvstoreError, NoNodeReachable, NotApplied, OutcomeUnknown, ReadTimedOut
+from kvstore.errors import KvstoreError, LockHeld, NoNodeReachable, NotApplied, OutcomeUnknown, ReadTimedOut
 from kvstore.paths import APPEND, BATCH, COUNT, GETSET, INCR, KEYS, LISTING, LOCKS, TOUCH, TXN
 from kvstore.shared_calls import Call
 
@@ -45,6 +45,7 @@ QUICK_TIMEOUT_S_MIN = 0.5
 """A pipelined request has no timer of its own at first, so it needs this much time."""
 CLOCK_PROBE_SHARE = 0.25
 """The share of its remaining time for which a write waits to learn the cluster's clock."""
+NEW_TOKEN = "KV-New-Token"
 _SHORT_REQUESTS = (KEYS, INCR, APPEND, TOUCH, GETSET, TXN, LOCKS)
 
 log = logging.getLogger("kvstore.client")
@@ -63,6 +64,7 @@ class Attempts:
         self._route = pool.route_of(request)
         self._may_have_id = request.may_have_id and request.is_key_optional
         self._id: Issued | None = None
+        self._tokens = {} if request.lock_tokens is None else request.lock_tokens
         self.starts_on_loop = self._is_on_loop = asyncio._get_running_loop() is pool.loop  # noqa: SLF001
         """False if a synchronous caller runs this coroutine on its own thread, until the coroutine first suspends."""
         self._begun: Exchange | BlockingExchange | None = None
@@ -94,17 +96,24 @@ class Attempts:
     async def _try_quickly(self) -> NodeAnswer | None:
         """Make the first attempt without a task or a timer, if its node is known to be healthy.
 
-        Return None if _run() has to go on: with another attempt, or with this one because it is slow.
+        Return None if _run() has to go on: with another attempt, or with this one because it is slow. For a lock, this
+        attempt does not wait, so it can go to the lock's primary and share a request with other calls.
         """
         request, pool, policy = self._request, self._pool, self._policy
-        if request.lock_tokens is not None or request.only is not None or self._timeout_s < QUICK_TIMEOUT_S_MIN:
+        if request.only is not None or self._timeout_s < QUICK_TIMEOUT_S_MIN:
             return None
-        endpoint = pool.first(self._route)
+        route, end_s = self._route, policy.end_of_attempt_s()
+        if request.wait_s > 0:
+            if pool.is_contended(request.path):
+                return None
+            route, end_s = pool.route_of(request, may_wait=False), self._now_s() + self._timeout_s - LEFT_S_MIN
+        endpoint = pool.first(route)
         if not self._may_pipeline(endpoint) or endpoint in pool.stopping or policy.patience_s() < QUICK_TIMEOUT_S_MIN:
             return None
         if not request.is_read and not self._may_write_at_once(endpoint):
             return None
-        call = self._call(endpoint, None, policy.end_of_attempt_s())
+        token = self._new_token()
+        call = self._call(endpoint, token, end_s)
         if self._is_on_loop:
             self._begun = pool.pipeline.send(endpoint, call)
             result = await self._begun.result
@@ -112,14 +121,22 @@ class Attempts:
             self._begun = BlockingExchange(pool.blocking, connection, call)
             result = self._begun.send_and_wait()
         else:
+            self._tokens.pop(token, None)
             return None
-        if isinstance(result, NodeAnswer):
-            self._begun = None
-            pool.answered(result)
-            if result.status < 400:
-                return result
+        if not isinstance(result, NodeAnswer) or (token and result.status >= 400):
+            return None  # _attempt() handles the failures of a lock request.
+        self._begun = None
+        pool.answered(result)
+        if result.status >= 400:
             self._note_failure(endpoint, self._error_of(result), result)
-        return None
+            return None
+        if token:
+            self._tokens[token] = result
+        return result
+
+    def _new_token(self) -> str:
+        """Return the lock token for the next attempt, or "" if the request acquires no lock."""
+        return "" if self._request.lock_tokens is None else secrets.token_hex(24)
 
     def _may_write_at_once(self, endpoint: str) -> bool:
         """Return True if a write to this endpoint needs no probe first."""
@@ -198,8 +215,8 @@ class Attempts:
         `silence` is resolved when a wait for a lock should start at another node too.
         """
         request, policy, began_s = self._request, self._policy, self._now_s()
-        token = None if request.lock_tokens is None else secrets.token_hex(24)
-        tokens = {} if request.lock_tokens is None else request.lock_tokens
+        token = self._new_token() if self._begun is None else self._begun.call.headers.get(NEW_TOKEN, "")
+        tokens, has_not_waited = self._tokens, self._begun is not None and request.wait_s > 0
         if not policy.was_lost and self._begun is None:
             is_plain = request.is_key_optional and began_s < self._pool.plain_until_s.get(self._kind(endpoint), 0.0)
             policy.key = None if is_plain else request.idempotency_key
@@ -224,6 +241,9 @@ class Attempts:
         waited_s = self._now_s() - began_s
         if token:
             self._note_failed_acquire(token, error, waited_s)
+        if has_not_waited and isinstance(error, LockHeld):
+            self._pool.note_contended(request.path)
+            return None
         self._note_failure(endpoint, error, answer)
         if waited_s > self._timeout_s or (isinstance(error, OutcomeUnknown) and waited_s > IN_LINE_S):
             policy.trouble_since_s = self._now_s()  # The request waited for a lock until now.
@@ -267,13 +287,12 @@ class Attempts:
         if isinstance(error, OutcomeUnknown):
             self._pool.was_reached |= waited_s > IN_LINE_S
             return
-        assert self._request.lock_tokens is not None
-        self._request.lock_tokens.pop(token, None)
+        self._tokens.pop(token, None)
         is_down = isinstance(error, NoNodeReachable) and not {"is_there", "is_lasting"} & set(error.fields)
         self._pool.was_reached |= is_down and self._policy.was_lost
 
     async def _exchange(
-        self, endpoint: str, token: str | None, silence: asyncio.Future[NodeAnswer | None] | None
+        self, endpoint: str, token: str, silence: asyncio.Future[NodeAnswer | None] | None
     ) -> NodeAnswer:
         """Send one attempt. If there are other nodes, a write stops waiting once its node fails a probe."""
         request, life, end_s = self._request, self._pool.life, self._policy.end_of_attempt_s()
@@ -291,7 +310,7 @@ class Attempts:
         except TimeoutError as error:
             raise OutcomeUnknown("it gave no sign of life any more") from error
 
-    async def _send(self, endpoint: str, token: str | None, end_s: float) -> NodeAnswer:
+    async def _send(self, endpoint: str, token: str, end_s: float) -> NodeAnswer:
         """Send one attempt, or go on with the one that _try_quickly() began."""
         exchange, self._begun = self._begun, None
         if exchange is None and end_s <= self._now_s():
@@ -335,7 +354,7 @@ class Attempts:
             raise result
         return result if isinstance(result, NodeAnswer) else None
 
-    def _call(self, endpoint: str, token: str | None, end_s: float) -> Call:
+    def _call(self, endpoint: str, token: str, end_s: float) -> Call:
         """Choose the idempotency key of one attempt, and build its HTTP request."""
         request, pool, policy = self._request, self._pool, self._policy
         if policy.key and self._may_have_id and not policy.was_lost:
@@ -344,9 +363,9 @@ class Attempts:
         call = build_call(request, policy, self._timeout_s, self._now_s(), end_s)
         if policy.key and not policy.key.startswith(request_ids.PREFIX) and pool.connections.takes_token(endpoint):
             call.headers |= self._authorization
-        if token and request.lock_tokens is not None:
-            request.lock_tokens[token] = None
-            call.headers["KV-New-Token"] = token
+        if token:
+            self._tokens[token] = None
+            call.headers[NEW_TOKEN] = token
         return call
 
 

@@ -19,7 +19,7 @@ MARGIN_SHARE, MARGIN_S_MAX = 0.1, 0.5
 NODE_TIMEOUT_S_MAX = 60.0
 """The longest timeout that a node accepts."""
 WAITED_S_MIN = 0.05
-"""A shorter wait is not reported to the node: the request is new, and joins the end of the lock's queue."""
+"""A shorter wait is reported as 0: the request is new, and joins the end of the lock's queue."""
 
 
 def build_call(request: Request, policy: RetryPolicy, timeout_s: float, now_s: float, end_s: float) -> Call:
@@ -28,8 +28,10 @@ def build_call(request: Request, policy: RetryPolicy, timeout_s: float, now_s: f
     if key := policy.key:
         query["idempotency"] = _kind_of_key(key)
         headers["Idempotency-Key"] = key
-    if request.waiting_since_s is not None and (waited_s := now_s - request.waiting_since_s) > WAITED_S_MIN:
-        headers["KV-Waited"] = duration_text(waited_s)
+    if request.waiting_since_s is not None and left_s > timeout_s:
+        # This header also keeps a request that waits for a lock out of shared requests.
+        waited_s = now_s - request.waiting_since_s
+        headers["KV-Waited"] = duration_text(waited_s if waited_s > WAITED_S_MIN else 0)
     if request.ttl_s is not None:  # All attempts with one idempotency key must have the same TTL.
         spent_s = 0 if key else int((now_s - policy.began_s) * 10) / 10
         query["ttl"] = duration_text(max(request.ttl_s - spent_s, min(request.ttl_s, TTL_S_MIN)))

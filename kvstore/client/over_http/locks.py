@@ -42,6 +42,9 @@ class HttpLocks:
         self._nodes, self._idempotent = nodes, idempotent
         self._orphans: dict[tuple[str, str], float] = {}
         """Maps a lock name and an orphaned token to the time at which its lease would expire anyway."""
+        self._unanswered: set[str] = set()
+        """Orphaned tokens whose acquisition may still be on its way. They are released twice, because the first
+        release can overtake an acquisition that shares its connection with other calls and so cannot be cancelled."""
         self._releasing: asyncio.Task[None] | None = None
 
     async def close(self) -> None:
@@ -109,7 +112,9 @@ class HttpLocks:
             tokens = {token: response for token, response in tokens.items() if response is not answer}
             return lease
         finally:
-            for token in tokens:
+            for token, response in tokens.items():
+                if response is None:
+                    self._unanswered.add(token)
                 self._release_later(name, token, ttl_s)
 
     def _release_later(self, name: str, token: str, ttl_s: float) -> None:
@@ -125,7 +130,9 @@ class HttpLocks:
             while self._orphans:
                 name, token = orphan = next(iter(self._orphans))
                 expires_s = self._orphans.pop(orphan)
-                if now_s() < expires_s and not await self._try_release(name, token, GIVE_BACK_S):
+                may_be_overtaken = token in self._unanswered
+                self._unanswered.discard(token)
+                if now_s() < expires_s and (not await self._try_release(name, token, GIVE_BACK_S) or may_be_overtaken):
                     self._orphans[orphan] = expires_s
                     await asyncio.sleep(RETRY_S)
 

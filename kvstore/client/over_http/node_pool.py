@@ -27,6 +27,9 @@ if TYPE_CHECKING:  # Routing is slow to import, and a command that sends one req
     from kvstore.routing.route import Destination
     from kvstore.routing.table import Router
 
+CONTENDED_S = 1.0
+"""For this long after a lock was found held, requests for it wait from their first attempt on."""
+CONTENDED_LOCKS_MAX = 1_000
 MISDIRECTED = 421
 """The status with which a node's peer port refuses a client. The request had no effect (RFC 9110, 15.5.20)."""
 _PREFER_ANOTHER_NODE = frozenset({503, 504, 507})
@@ -55,6 +58,7 @@ class NodePool:
         """Whether a node was ever found at these addresses. From then on, a failure means an outage and not a typo."""
         self.stopping: set[str] = set()
         """The endpoints whose last response said that the node is shutting down."""
+        self._contended_until_s: dict[str, float] = {}
         self.plain_until_s: dict[tuple[object, ...], float] = {}
         """Until when writes go without an optional idempotency key, by endpoint and kind of write."""
 
@@ -89,11 +93,23 @@ class NodePool:
         """Return the endpoint for a HOST:PORT that a node reported. It uses TLS if any configured endpoint does."""
         return f"{'https' if any(one.startswith('https:') for one in self.endpoints) else 'http'}://{address}"
 
-    def route_of(self, request: Request) -> Destination | None:
+    def is_contended(self, lock_path: str) -> bool:
+        """Return True if this lock was held by others a moment ago, so that a try without a wait would be wasted."""
+        return lock_path in self._contended_until_s and self.loop.time() < self._contended_until_s[lock_path]
+
+    def note_contended(self, lock_path: str) -> None:
+        """Record that others hold this lock."""
+        if len(self._contended_until_s) >= CONTENDED_LOCKS_MAX:
+            self._contended_until_s.clear()
+        self._contended_until_s[lock_path] = self.loop.time() + CONTENDED_S
+
+    def route_of(self, request: Request, *, may_wait: bool = True) -> Destination | None:
         """Return the request's destination (kvstore/routing), or None if this client does not route it."""
         if self._router is None:
             return None
-        waits = request.wait_s > 0
+        if request.lowest_key is not None:
+            return self._router.route_to_primary(request.lowest_key)
+        waits = may_wait and request.wait_s > 0
         return self._router.route_of(request.method, request.path, request.query, request.headers, waits=waits)
 
     def first(self, route: Destination | None) -> str:

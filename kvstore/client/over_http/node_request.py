@@ -45,6 +45,8 @@ class Request(Struct, frozen=True):
     """If set, each attempt has a new lock token. Tokens that may hold the lock are left here, with their responses."""
     waiting_since_s: float | None = None
     """When the caller began to wait for the lock, by the event loop's clock. It decides the place in the queue."""
+    lowest_key: bytes | None = None
+    """Set for a transaction. It is sent to this key's primary, which also holds the register of its decision."""
 
     @property
     def is_read(self) -> bool:

@@ -79,7 +79,9 @@ def transaction_of(compare: Sequence[Compare], steps: Sequence[Step], terms: Ter
     check_sent(sum(len(bytes_of(value)) for value in values if value is not None))
     said = {"compare": [*map(_comparison_json, compare)], "operations": [*map(operation_json, steps)]}
     only_reads = all(isinstance(step, Get) for step in steps)
-    return Request("POST", paths.TXN, query_of(terms), JSON, msgspec.json.encode(said), only_reads)
+    lowest_key = min([part.key for part in (*compare, *steps)], default="").encode()
+    body = msgspec.json.encode(said)
+    return Request("POST", paths.TXN, query_of(terms), JSON, body, only_reads, lowest_key=lowest_key)
 
 
 def keyed(request: Request, terms: Terms, *, by_itself: bool = True) -> Request:
