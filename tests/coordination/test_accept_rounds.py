@@ -10,7 +10,8 @@ import pytest
 
 from kvstore.cluster.coordination.writing import rounds
 from kvstore.cluster.coordination.writing.batch import batch_of_one
-from kvstore.cluster.coordination.writing.primary import AcceptRound, Primary
+from kvstore.cluster.coordination.writing.primary import Primary
+from kvstore.cluster.coordination.writing.strong_rounds import AcceptRound
 from kvstore.cluster.link.frames import Requests, decode_requests, encode
 from kvstore.cluster.membership.fitness import Bar
 from kvstore.cluster.protocol.changes import Compute, Computed, Put

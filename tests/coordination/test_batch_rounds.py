@@ -8,8 +8,8 @@ from random import Random
 import pytest
 
 from kvstore.cluster.coordination.writing.batch import Batch
-from kvstore.cluster.coordination.writing.primary import AcceptRound
 from kvstore.cluster.coordination.writing.rounds import ROUND_BYTES_MAX
+from kvstore.cluster.coordination.writing.strong_rounds import AcceptRound
 from kvstore.cluster.levels import Level
 from kvstore.cluster.link.connections import OnAnswer
 from kvstore.cluster.protocol.changes import Put

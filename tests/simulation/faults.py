@@ -662,7 +662,7 @@ FAULTS = (
         "summaries-not-compared",
         "a shared prepare counts only if the replicas that promised hold the primary's record",
         "a primary that missed a write applies a change to the value before it",
-        lambda: [patch("kvstore.cluster.coordination.writing.primary.prepared_from", _prepared_from_own_record)],
+        lambda: [patch("kvstore.cluster.coordination.writing.strong_rounds.prepared_from", _prepared_from_own_record)],
         ROUGH,
     ),
     Fault(

@@ -34,7 +34,8 @@ from kvstore.cluster.coordination.writing.company import Company
 from kvstore.cluster.coordination.writing.contests import Contests, contestant_in
 from kvstore.cluster.coordination.writing.key_queue import KeyQueue
 from kvstore.cluster.coordination.writing.lines import Lines
-from kvstore.cluster.coordination.writing.rounds import Round, Turn, messages_of, votes_of
+from kvstore.cluster.coordination.writing.rounds import Turn, messages_of, votes_of
+from kvstore.cluster.coordination.writing.strong_rounds import AcceptRound, ComparingPrepareRound, PrepareRound
 from kvstore.cluster.coordination.writing.unprepared import UnpreparedPuts
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.protocol import retries
@@ -52,16 +53,13 @@ from kvstore.cluster.protocol.edits import Edit, Edited
 from kvstore.cluster.protocol.intents import Lock, Unlock, keeps_others_waiting
 from kvstore.cluster.protocol.messages import (
     Accept,
-    AcceptMany,
-    Answer,
     Change,
     Outcome,
     Prepare,
     PrepareMany,
-    PromisedMany,
     Settled,
 )
-from kvstore.cluster.protocol.prepared import Prepared, PreparedBallots, Summary, prepared_from
+from kvstore.cluster.protocol.prepared import Prepared, PreparedBallots
 from kvstore.cluster.protocol.proposer import (
     Chosen,
     Proposer,
@@ -459,101 +457,3 @@ def _outcome_of(change: Change | Compute, end: Chosen | Refuted, names: tuple[st
             if isinstance(refusal := edit.outcome(end.record, NONE, names), Conflict):
                 return refusal  # which is given its turn: see contests.py
     return Settled(end.record, names)
-
-
-class AcceptRound(Round[Primary]):
-    """The accepts of one message."""
-
-    request: AcceptMany
-
-    def granted(self, places: list[int], slots: tuple[int, ...]) -> None:
-        """They are chosen."""
-        primary, accepts, names = self.owner, self.request.accepts, self.topology.names(slots)
-        told: dict[Batch, list[tuple[int, Written]]] = {}
-        copies = self.count(slots)
-        for at in places:
-            accept, (batch, place) = accepts[at], self.writes[at]
-            key, record = accept.key, accept.record
-            if at not in self.unpromised:
-                primary.prepared.put(key, accept.next_ballot, record)
-            if primary.queues[key] is None and copies >= batch.needed and type(batch.changes[place][1]) is Put:
-                primary.release(key)
-                told.setdefault(batch, []).append((place, Written(record.origin, len(slots), names)))
-            else:
-                primary.decided(self.writes[at], self.topology, Chosen(record, slots))
-        for batch, outcomes in told.items():
-            safely(batch.on_outcomes, outcomes)
-
-    def left(self, place: int) -> None:
-        """See Round."""
-        self.owner.company.came()
-        self.owner.converse(self.writes[place], self.topology, self.request.accepts[place])
-
-    def overdue(self, place: int) -> None:
-        """See Round."""
-        write, votes = self.writes[place], self.votes(place)
-        origin = self.request.accepts[place].record.origin
-        self.owner.end(write, Unknown(write[0].needed, len(votes), (), origin))
-
-
-class PrepareRound(Round[Primary]):
-    """The prepares of plain puts for which no ballot is prepared, as none is for a new key."""
-
-    request: PrepareMany
-
-    def granted(self, places: list[int], slots: tuple[int, ...]) -> None:
-        """They are promised, and nothing that is there has a say in them."""
-        next_ballots, writes = self.context.ballots.ticks(len(places)), [self.writes[at] for at in places]
-        accepts = []
-        for at, (batch, place), next_ballot in zip(places, writes, next_ballots, strict=True):
-            key, put = batch.changes[place]
-            accepts.append(accept_after_promises(key, cast(Put, put), self.request.prepares[at].ballot, next_ballot))
-        self.owner.send(accepts, writes, self.asked, self.topology)
-
-    def left(self, place: int) -> None:
-        """See Round."""
-        self.owner.converse(self.writes[place], self.topology)
-
-    def overdue(self, place: int) -> None:
-        """See Round. Nothing of it was sent."""
-        write = self.writes[place]
-        self.owner.end(write, Unavailable(write[0].needed, len(self.votes(place)), ()))
-
-
-class ComparingPrepareRound(PrepareRound):
-    """The prepares of changes that depend on the stored value.
-
-    Each replica replies with a summary of its record. If a majority holds the record that this node has in memory, the
-    change is applied to that. Any other key falls back to a prepare of its own, which fetches the values.
-    """
-
-    _summaries: dict[int, list[Summary]]
-
-    def begin(self) -> None:
-        """See Round."""
-        self._summaries = {}
-        super().begin()
-
-    def _answered(self, slot: int, answer: Answer) -> None:
-        if self._open and type(answer) is PromisedMany:
-            if answer.summaries is None or len(answer.summaries) != len(self.writes):  # an older node
-                answer = PromisedMany(list(range(len(self.writes))))
-            else:
-                self._summaries[slot] = answer.summaries
-        super()._answered(slot, answer)
-
-    def granted(self, places: list[int], slots: tuple[int, ...]) -> None:
-        """Send the accepts of the keys on which these replicas agree."""
-        primary, replies = self.owner, [self._summaries[slot] for slot in slots]
-        accepts: list[Accept] = []
-        writes: list[Write] = []
-        for at in places:
-            prepare, write = self.request.prepares[at], self.writes[at]
-            own = primary.prepared.own_state(prepare.key)
-            prepared = prepared_from(prepare.ballot, own, [summaries[at] for summaries in replies])
-            if prepared is None:
-                safely(self.left, at)
-            elif (accept := primary.go_on_prepared(write, prepared, slots, self.topology)) is not None:
-                accepts.append(accept)
-                writes.append(write)
-        primary.send(accepts, writes, self.asked, self.topology)

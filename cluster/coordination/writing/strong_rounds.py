@@ -1,0 +1,162 @@
+"""The rounds that a primary sends for strong writes, and what it does with their replies.
+
+rounds.py sends one message for many keys and counts the votes. The classes here turn the result for each key into the
+next step of its write: an outcome, an accept, or a run of the full protocol for that key alone.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Protocol, cast
+
+from kvstore.cluster.coordination.drive import Context
+from kvstore.cluster.coordination.writing.batch import Batch, Write
+from kvstore.cluster.coordination.writing.company import Company
+from kvstore.cluster.coordination.writing.key_queue import KeyQueue
+from kvstore.cluster.coordination.writing.rounds import Round
+from kvstore.cluster.membership.topology import Topology
+from kvstore.cluster.protocol.changes import (
+    Put,
+)
+from kvstore.cluster.protocol.messages import (
+    Accept,
+    AcceptMany,
+    Answer,
+    Outcome,
+    PrepareMany,
+    PromisedMany,
+)
+from kvstore.cluster.protocol.prepared import Prepared, PreparedBallots, Summary, prepared_from
+from kvstore.cluster.protocol.proposer import (
+    Chosen,
+    accept_after_promises,
+)
+from kvstore.cluster.requests import Unavailable, Unknown, Written
+from kvstore.cluster.tasks import safely
+
+
+class Proposing(Protocol):
+    """The part of a Primary that its rounds use. primary.py documents these members."""
+
+    context: Context
+    prepared: PreparedBallots
+    company: Company
+    queues: dict[bytes, KeyQueue | None]
+
+    def release(self, key: bytes) -> None:
+        """Start the next write that waits for this key."""
+
+    def send(self, accepts: list[Accept], writes: list[Write], asked: Sequence[int], topology: Topology) -> None:
+        """Start accept rounds for these writes."""
+
+    def go_on_prepared(
+        self, write: Write, prepared: Prepared, slots: tuple[int, ...], topology: Topology
+    ) -> Accept | None:
+        """Continue a write whose ballot has just been promised."""
+
+    def converse(self, write: Write, topology: Topology, begun: Accept | None = None) -> None:
+        """Run the full protocol for one write."""
+
+    def decided(self, write: Write, topology: Topology, end: Chosen) -> None:
+        """Finish a write that a majority has accepted."""
+
+    def end(self, write: Write, outcome: Outcome) -> None:
+        """Finish a write with this outcome."""
+
+
+class AcceptRound(Round[Proposing]):
+    """The accepts of one message."""
+
+    request: AcceptMany
+
+    def granted(self, places: list[int], slots: tuple[int, ...]) -> None:
+        """They are chosen."""
+        primary, accepts, names = self.owner, self.request.accepts, self.topology.names(slots)
+        told: dict[Batch, list[tuple[int, Written]]] = {}
+        copies = self.count(slots)
+        for at in places:
+            accept, (batch, place) = accepts[at], self.writes[at]
+            key, record = accept.key, accept.record
+            if at not in self.unpromised:
+                primary.prepared.put(key, accept.next_ballot, record)
+            if primary.queues[key] is None and copies >= batch.needed and type(batch.changes[place][1]) is Put:
+                primary.release(key)
+                told.setdefault(batch, []).append((place, Written(record.origin, len(slots), names)))
+            else:
+                primary.decided(self.writes[at], self.topology, Chosen(record, slots))
+        for batch, outcomes in told.items():
+            safely(batch.on_outcomes, outcomes)
+
+    def left(self, place: int) -> None:
+        """See Round."""
+        self.owner.company.came()
+        self.owner.converse(self.writes[place], self.topology, self.request.accepts[place])
+
+    def overdue(self, place: int) -> None:
+        """See Round."""
+        write, votes = self.writes[place], self.votes(place)
+        origin = self.request.accepts[place].record.origin
+        self.owner.end(write, Unknown(write[0].needed, len(votes), (), origin))
+
+
+class PrepareRound(Round[Proposing]):
+    """The prepares of plain puts for which no ballot is prepared, as none is for a new key."""
+
+    request: PrepareMany
+
+    def granted(self, places: list[int], slots: tuple[int, ...]) -> None:
+        """They are promised, and nothing that is there has a say in them."""
+        next_ballots, writes = self.context.ballots.ticks(len(places)), [self.writes[at] for at in places]
+        accepts = []
+        for at, (batch, place), next_ballot in zip(places, writes, next_ballots, strict=True):
+            key, put = batch.changes[place]
+            accepts.append(accept_after_promises(key, cast(Put, put), self.request.prepares[at].ballot, next_ballot))
+        self.owner.send(accepts, writes, self.asked, self.topology)
+
+    def left(self, place: int) -> None:
+        """See Round."""
+        self.owner.converse(self.writes[place], self.topology)
+
+    def overdue(self, place: int) -> None:
+        """See Round. Nothing of it was sent."""
+        write = self.writes[place]
+        self.owner.end(write, Unavailable(write[0].needed, len(self.votes(place)), ()))
+
+
+class ComparingPrepareRound(PrepareRound):
+    """The prepares of changes that depend on the stored value.
+
+    Each replica replies with a summary of its record. If a majority holds the record that this node has in memory, the
+    change is applied to that. Any other key falls back to a prepare of its own, which fetches the values.
+    """
+
+    _summaries: dict[int, list[Summary]]
+
+    def begin(self) -> None:
+        """See Round."""
+        self._summaries = {}
+        super().begin()
+
+    def _answered(self, slot: int, answer: Answer) -> None:
+        if self._open and type(answer) is PromisedMany:
+            if answer.summaries is None or len(answer.summaries) != len(self.writes):  # an older node
+                answer = PromisedMany(list(range(len(self.writes))))
+            else:
+                self._summaries[slot] = answer.summaries
+        super()._answered(slot, answer)
+
+    def granted(self, places: list[int], slots: tuple[int, ...]) -> None:
+        """Send the accepts of the keys on which these replicas agree."""
+        primary, replies = self.owner, [self._summaries[slot] for slot in slots]
+        accepts: list[Accept] = []
+        writes: list[Write] = []
+        for at in places:
+            prepare, write = self.request.prepares[at], self.writes[at]
+            own = primary.prepared.own_state(prepare.key)
+            prepared = prepared_from(prepare.ballot, own, [summaries[at] for summaries in replies])
+            if prepared is None:
+                safely(self.left, at)
+            elif (accept := primary.go_on_prepared(write, prepared, slots, self.topology)) is not None:
+                accepts.append(accept)
+                writes.append(write)
+        primary.send(accepts, writes, self.asked, self.topology)
