@@ -33,7 +33,9 @@ snapshots, traces and statistics; with primaries that heed a transaction's prece
 fields at the end of others, which older nodes pass over; its messages go only to who has said that he speaks it."""
 REQUEST_LOG_PROTOCOL = 9
 """Records have request logs, and puts and edits can have request ids (retries.py)."""
-LATEST_PROTOCOL = REQUEST_LOG_PROTOCOL
+VERDICT_LOOKUP_PROTOCOL = 10
+"""Weak reads look up the verdict of an intent, so a transaction may respond before it unlocks. It adds no message."""
+LATEST_PROTOCOL = VERDICT_LOOKUP_PROTOCOL
 KEY_BYTES_MAX = 1_024
 """Applications and peers are held to it. A key stands in the request line, three characters a byte when escaped: two
 of them fit aiohttp's 8,190."""

@@ -29,6 +29,7 @@ from kvstore.cluster.protocol.intents import (
 from kvstore.cluster.protocol.messages import (
     EDITING_PROTOCOL,
     PRECEDENCE_PROTOCOL,
+    VERDICT_LOOKUP_PROTOCOL,
     AskRunning,
     Change,
     Outcome,
@@ -189,7 +190,9 @@ class Transactions:
             if attempt.has_precedence:
                 with self._ways.contested({key for key, _ in request.edits}):
                     return await self._with_precedence(one, _locked_by_s(terms))
-            return await one.run(in_order=way is Way.IN_ORDER, may_unlock_later=request.needed <= majority)
+            # A weak read at an older node does not look up verdicts, and would miss an acknowledged transaction.
+            may_unlock_later = request.needed <= majority and not self.older_members(VERDICT_LOOKUP_PROTOCOL)
+            return await one.run(in_order=way is Way.IN_ORDER, may_unlock_later=may_unlock_later)
         finally:
             if one.must_finish:
                 self._parts.tasks.spawn(self._unlock_after_response(one), "unlock the keys of a transaction")

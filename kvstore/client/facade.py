@@ -10,6 +10,7 @@ fenced by it), and in any case when the body is left: all of them raise LockLost
 from __future__ import annotations
 
 import contextlib
+import sys
 import threading
 import weakref
 from abc import ABC, abstractmethod
@@ -194,6 +195,8 @@ def _direct_first(
     def call(client: Client, /, *args: Given.args, **named: Given.kwargs) -> Value | None:
         store = client._direct
         if store is not None and len(args) == 1 and type(key := args[0]) is str and not client._is_async:
+            if "gevent.monkey" in sys.modules:  # A direct read never lets other greenlets run.
+                return get(client, *args, **named)
             given: dict[str, Any] = named
             terms = client._async._terms(given.get("consistency"), given.get("timeout")) if given else client._plain
             if (not given or given.keys() <= options) and (found := store.read_direct(key, terms)) is not UNSET:

@@ -21,7 +21,7 @@ from kvstore.cluster.requests import Fence
 from kvstore.config import NodeConfig
 from kvstore.http.answers import Problem
 from kvstore.http.conditions import KV_FENCE, fence_of
-from kvstore.paths import LIVE
+from kvstore.paths import KEYS, LIVE
 from kvstore.told import rfc3339
 
 if TYPE_CHECKING:
@@ -37,6 +37,7 @@ INVALID_TOKEN, INSUFFICIENT_SCOPE = (
 HOW = "Send `Authorization: Bearer TOKEN`, or Basic with the token as the password; `kvstore token create` makes one."
 UNCONFIRMED = "this node can't reach a majority of those that keep the tokens, and does not guess which are valid"
 ELSEWHERE = "Ask another node, or use the root token, which needs no majority."
+
 T = TypeVar("T")
 _Known = tuple[Caller, tuple[str, ...], int, float, int]
 """What was found of some headers, for reads or for writes on the quick lane: who asks, how paths may begin, by which
@@ -102,7 +103,9 @@ class Access:
 
     def check(self, visit: Visit, route: Route, rest_of_path: str) -> None:
         """Finds out who asks, and whether he may. Raises KvstoreError or ReadTokensFirst."""
-        known: _Known | None = visit.parsed.get(route.kind)
+        # Requests for other routes can have the same headers and the same kind, but need other rights.
+        is_key_route = visit.head.raw_path.startswith(KEYS)
+        known: _Known | None = visit.parsed.get(route.kind) if is_key_route else None
         is_valid = False
         if known is not None:
             caller, starts, reading, until_s, until_ms = known
@@ -118,7 +121,7 @@ class Access:
             self._check(visit, route, right, rest_of_path)
         if also is not None:
             self._check(visit, route, also, rest_of_path)
-        elif right is not None and visit.parsed and not is_valid:  # the quick lane has had these headers before
+        elif is_key_route and right is not None and visit.parsed and not is_valid:  # These headers came before.
             visit.parsed[route.kind] = self._known(visit.caller, right)
 
     def _known(self, caller: Caller, right: Right) -> _Known:

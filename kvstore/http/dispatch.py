@@ -58,7 +58,7 @@ from kvstore.http.parameters import Choice, Parameters, timeout_named
 from kvstore.http.value_budget import ValueBudget, release_when_sent
 from kvstore.logs import escape_key
 from kvstore.metrics import VERSION, Metrics
-from kvstore.paths import BATCH, LISTING, TOKENS
+from kvstore.paths import BATCH, KEYS, LISTING, TOKENS
 from kvstore.settings import VALUE_BYTES_MAX_MAX
 from kvstore.tracing import story
 
@@ -233,9 +233,9 @@ class Dispatcher:
         return route
 
     def begin(self, head: StraightHead, body: bytes, client: Client, on_answer: Callable[[Answer], None]) -> None:
-        """Answers a plain request for a key that is all here; on_answer follows once, maybe before this returns."""
+        """Answers a plain request that is all here; on_answer follows once, maybe before this returns."""
         refused = head.parsed.get(head.method)
-        if refused is not None and self._refuse_again(refused, head, on_answer):
+        if refused is not None and head.raw_path.startswith(KEYS) and self._refuse_again(refused, head, on_answer):
             return
         self._begin(Visit(self, head, head.parsed, client, on_answer), body)
 
@@ -366,8 +366,8 @@ class Dispatcher:
         is_noted = self._log_requests or self._audit is not None
         if refusal.admission is None or self.draining or is_noted or REQUEST_ID in head.headers:
             return
-        if IDEMPOTENCY_KEY in head.headers:  # Requests with different keys share `parsed`.
-            return
+        if IDEMPOTENCY_KEY in head.headers or not head.raw_path.startswith(KEYS):
+            return  # Other routes and other idempotency keys share `parsed`, and must not get this response.
         parts = answer.wire(head).split(visit.request_id.encode())
         head.parsed[head.method] = _Refused(refusal.admission, parts, visit.started_s + SAME_S)
 

@@ -94,6 +94,8 @@ class DirectReader:
                 rows = self._read_locked(key, identity)
             return record_of(rows[0]) if rows else None
         except (sqlite3.Error, StorageError, OSError) as error:
+            if type(error) is TimeoutError and error.errno is None:  # A signal handler has raised it.
+                raise
             if getattr(error, "sqlite_errorcode", None) != sqlite3.SQLITE_BUSY:
                 self._disconnect()
             raise Declined from error

@@ -24,6 +24,7 @@ class Relay:
         self._host, _, self._port = address.rpartition(":")
         self.sent = b""
         self.loses_shared_response = False
+        self.delay_s = 0.0
         self.url = ""
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -42,6 +43,7 @@ class Relay:
         forwarding = asyncio.create_task(upstream())
         try:
             while (data := await node_reader.read(1 << 16)) and not is_doomed:
+                await asyncio.sleep(self.delay_s)
                 writer.write(data)
         finally:
             forwarding.cancel()
@@ -136,6 +138,22 @@ async def test_a_lock_is_not_left_held_by_a_cancelled_call_of_a_shared_request(r
                 pass
 
 
+async def test_a_wait_goes_on_after_a_first_try_that_outlasted_the_timeout(
+    cluster3: ClusterHarness, relay: Relay
+) -> None:
+    async with kvstore.connect(cluster3.endpoints) as other, kvstore.connect(relay.url, timeout=1) as client:
+        held = other.lock("outlasted", ttl=60)
+        await held.acquire()
+        await client.get("outlasted")
+        relay.delay_s = 1.2
+        waiting = asyncio.create_task(client.lock("outlasted", wait=60).acquire())
+        while b"KV-Waited" not in relay.sent and not waiting.done():  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+        relay.delay_s = 0
+        await held.release()
+        await waiting
+
+
 def test_a_call_cannot_wait_for_a_lock(clients: dict[str, Client]) -> None:
     body = b64encode(b'{"owner": "me", "wait": "10s"}').decode()
     calls = json.dumps([["POST", "/v1/locks/waited", {"Content-Type": "application/json"}, body]]).encode()
@@ -170,6 +188,10 @@ async def test_each_call_has_its_own_access_check(tmp_path: Path) -> None:
             await client.put("app/first", "x")
             calls = [client.put(key, "x") for key in ("app/1", "app/2", "app/3", "other", "app/4")]
             results = await asyncio.gather(*calls, client.get("app/1"), client.incr("app/n"), return_exceptions=True)
+            for _ in range(3):
+                await client.put("app/secret", "x", content_type="text/plain")
+            with pytest.raises(kvstore.NotAllowed):  # It has the same headers as those puts, but also reads.
+                await client.getset("app/secret", "y", content_type="text/plain")
     refused = [isinstance(result, kvstore.NotAllowed) for result in results]
     assert refused == [False, False, False, True, False, True, True]
 

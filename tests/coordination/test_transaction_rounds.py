@@ -9,7 +9,7 @@ import pytest
 from kvstore.cluster.levels import Level
 from kvstore.cluster.protocol.edits import Edit, Set
 from kvstore.cluster.protocol.intents import Decide, Unlock
-from kvstore.cluster.protocol.messages import Accept, AcceptMany, DigestRead, PrepareMany
+from kvstore.cluster.protocol.messages import REQUEST_LOG_PROTOCOL, Accept, AcceptMany, DigestRead, PrepareMany
 from kvstore.cluster.requests import Found
 from kvstore.cluster.transactions.outcomes import Ended, Once, TransactionRequest
 from kvstore.storage.ballot import NONE
@@ -59,6 +59,13 @@ async def test_with_more_copies_than_a_majority_it_responds_after_the_unlock() -
     cluster, keys = await with_two_keys()
     assert isinstance(await write_new(cluster, keys, needed=3), Ended)
     assert [cluster.values_on_disk(key) for key in keys] == [[b"new"] * 3] * 2
+
+
+async def test_while_an_older_node_runs_it_responds_after_the_unlock() -> None:
+    cluster, keys = await with_two_keys()
+    cluster.nodes[0].roster.protocols[2] = REQUEST_LOG_PROTOCOL
+    assert isinstance(await write_new(cluster, keys), Ended)
+    assert all(cluster.values_on_disk(key).count(b"new") >= 2 for key in keys)
 
 
 @pytest.mark.parametrize(("level", "needed"), [(Level.WEAK, 1), (Level.WEAK, 2), (Level.EVENTUAL, 1)])

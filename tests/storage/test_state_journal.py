@@ -15,7 +15,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvstore.storage import SqliteEngine
-from kvstore.storage.engine import Batch, CommitFailed, FolderDamaged, FolderUnusable
+from kvstore.storage.engine import Batch, CommitFailed, DiskFull, FolderDamaged, FolderUnusable
 from kvstore.storage.keyspace import hash_of
 from kvstore.storage.record import Record, ReplicaState
 from kvstore.storage.sqlite import schema
@@ -462,4 +462,22 @@ async def test_single_writes_are_journalled_only_after_many_in_a_row_without_a_l
     assert len((await engine.scan(b"", None, 1000, False, 0)).entries) == limit + 2
     await engine.write(Batch({b"after the listing": value(1)}))
     assert await in_table(tmp_path) == limit + 3
+    await engine.close()
+
+
+async def test_a_deletion_that_finds_no_room_in_the_journal_replaces_its_row(tmp_path: Path) -> None:
+    engine = SqliteEngine(tmp_path)
+    await engine.open()
+    keys = [b"large-%d" % number for number in range(state_journal.SMALL_COMMITS_MAX + 5)]
+    for key in keys:
+        await engine.write(Batch({key: ReplicaState(1, Record(1, 1, False, b"x" * 20_000))}))
+    connection = engine._writer._connection
+    await engine._in_thread(lambda: connection.execute("PRAGMA max_page_count = 1").fetchall())
+    for key in keys:
+        deletion = Batch({key: ReplicaState(2, Record(2, 2, False, None))})
+        try:
+            await engine.write(deletion)
+        except DiskFull:
+            await engine.write(deletion)
+    assert all(state.record.value is None for state in (await engine.load(keys)).values())
     await engine.close()

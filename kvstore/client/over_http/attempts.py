@@ -241,8 +241,9 @@ class Attempts:
         waited_s = self._now_s() - began_s
         if token:
             self._note_failed_acquire(token, error, waited_s)
-        if has_not_waited and isinstance(error, LockHeld):
-            self._pool.note_contended(request.path)
+        if has_not_waited and isinstance(error, LockHeld) and policy.end_s - self._now_s() > self._timeout_s:
+            self._pool.note_contended(request.path)  # Some of the wait is left, and the next attempt uses it.
+            policy.trouble_since_s = self._now_s()
             return None
         self._note_failure(endpoint, error, answer)
         if waited_s > self._timeout_s or (isinstance(error, OutcomeUnknown) and waited_s > IN_LINE_S):

@@ -145,13 +145,18 @@ class BlockingExchange:
         """Stop waiting, and close the connection if the response is still missing."""
         self._fail("nobody waits for its response")
 
+    def _broke(self, error: OSError) -> None:
+        if type(error) is TimeoutError and error.errno is None:  # A signal handler has raised it, not the socket.
+            raise error
+        self._fail(str(error), error)
+
     def _write(self) -> None:
         try:
             self._unsent = self._unsent[self.connection.socket.send(self._unsent) :]
         except _WOULD_BLOCK:
             return
         except OSError as error:
-            self._fail(str(error), error)
+            self._broke(error)
             return
         if self._is_watched and not self._unsent:
             self._pool.pipeline.loop.remove_writer(self.connection.socket.fileno())
@@ -166,7 +171,7 @@ class BlockingExchange:
         except _WOULD_BLOCK:
             return
         except OSError as error:
-            self._fail(str(error), error)
+            self._broke(error)
             return
         except (ValueError, IndexError):
             self._fail(connections.NO_HTTP)

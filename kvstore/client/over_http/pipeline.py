@@ -319,7 +319,7 @@ async def _addresses_of(endpoint: str) -> list[Any]:
 
 def request_bytes(call: Call, host: str, credentials: Mapping[str, str]) -> bytes:
     """Encode an HTTP/1.1 request. The caller has checked that its target and headers need no escaping."""
-    head = f"{call.method} {call.target} HTTP/1.1\r\nHost: {host}\r\n"
+    head = f"{call.method} {call.target} HTTP/1.1\r\nHost: {host}\r\nUser-Agent: kvstore-python\r\n"
     for name, value in ({**credentials, **call.headers} if credentials else call.headers).items():
         head += f"{name}: {value}\r\n"
     head += "\r\n" if call.method == "GET" else f"Content-Length: {len(call.body)}\r\n\r\n"

@@ -151,7 +151,7 @@ class StateJournal:
         """What the next transaction, the commit of this sequence, writes, if it is to write this batch."""
         if len(self._newest) >= self._rows_max or self._bytes >= self._bytes_max:
             self._start_folding()
-        self._small_commits += 0 < len(batch.states) < ROWS_MIN
+        self._small_commits += 0 < len(batch.states) < ROWS_MIN and not self.is_tight
         prefers_journal = len(batch.states) >= ROWS_MIN or self._small_commits > SMALL_COMMITS_MAX
         journalled, direct = _divided(batch.states, self._has, prefers_journal=prefers_journal)
         now_true = [key for key in (*direct, *batch.drop) if self._has(key)] if direct or batch.drop else []
@@ -179,6 +179,7 @@ class StateJournal:
     def undone(self, plan: Plan) -> None:
         """There was no room for the transaction, and nothing of it is on disk."""
         self.is_tight = True
+        self._small_commits = 0  # A deletion frees space only if it replaces its row.
         if plan.slot is not None:
             self._slots.give_back(plan.slot)
 

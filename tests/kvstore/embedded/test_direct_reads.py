@@ -143,6 +143,17 @@ def test_the_change_time_is_not_trusted_after_the_system_clock_is_set_back(db, w
 
 
 @pytest.mark.filterwarnings("ignore:This process:DeprecationWarning")
+def test_a_timeout_that_a_signal_handler_raises_reaches_the_caller(db, warm_up, monkeypatch):
+    warm_up(db)
+
+    def interrupted(path):
+        raise TimeoutError
+
+    monkeypatch.setattr(direct, "_stamp_of", interrupted)
+    with pytest.raises(TimeoutError):
+        db.get("a")
+
+
 def test_a_fork_is_safe_while_another_thread_reads(db, warm_up):
     warm_up(db)
     stop = threading.Event()
@@ -205,5 +216,8 @@ def count(key):
 
 with kvstore.open({str(path)!r}, timeout=60) as db:
     gevent.joinall([gevent.spawn(count, f"k{{number}}") for number in range(8)], raise_error=True)
+    gevent.spawn(db.put, "flag", "set")
+    while db.get("flag") is None:  # This must let the writer run.
+        pass
 """
     subprocess.run([sys.executable, "-c", program], check=True, timeout=120)
