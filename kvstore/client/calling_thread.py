@@ -15,7 +15,6 @@ from __future__ import annotations
 import asyncio
 import os
 import select
-import sys
 import weakref
 from collections.abc import Callable, Coroutine, Generator
 from typing import Any, Generic, TypeVar
@@ -24,6 +23,7 @@ from kvstore.client.asynchronous import AsyncClient
 from kvstore.client.background_loop import BackgroundLoop, closed_during_call
 from kvstore.client.keys import AsyncKeys
 from kvstore.client.store import Store
+from kvstore.client.unpatched import is_patched
 from kvstore.client.values import Consistency
 
 Result = TypeVar("Result")
@@ -62,7 +62,7 @@ class CallingThread:
 
     def _may_start_here(self) -> bool:
         """Return False under gevent, where poll() would block all greenlets, and on Windows, which lacks it."""
-        if not self._is_supported or "gevent.monkey" in sys.modules or not hasattr(select, "poll"):
+        if not self._is_supported or is_patched() or not hasattr(select, "poll"):
             return False
         loop = self._background.loop
         return loop is not None and self._client._is_open_on(loop) and asyncio._get_running_loop() is not loop  # noqa: SLF001

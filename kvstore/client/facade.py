@@ -10,7 +10,6 @@ fenced by it), and in any case when the body is left: all of them raise LockLost
 from __future__ import annotations
 
 import contextlib
-import sys
 import threading
 import weakref
 from abc import ABC, abstractmethod
@@ -26,6 +25,7 @@ from kvstore.client.calling_thread import CallingThread
 from kvstore.client.keys import AsyncKeys, AsyncSession
 from kvstore.client.locking import Acquisition, AsyncElection, AsyncHold, AsyncLock
 from kvstore.client.store import CALLER, DirectReads, Store
+from kvstore.client.unpatched import is_patched
 from kvstore.client.updating import UPDATE_S, Change, Tries, as_one_of_several
 from kvstore.client.values import Consistency, Entry, Fence, Fencing, Leader, Value, Written
 from kvstore.client.watching import Watch
@@ -195,7 +195,7 @@ def _direct_first(
     def call(client: Client, /, *args: Given.args, **named: Given.kwargs) -> Value | None:
         store = client._direct
         if store is not None and len(args) == 1 and type(key := args[0]) is str and not client._is_async:
-            if "gevent.monkey" in sys.modules:  # A direct read never lets other greenlets run.
+            if is_patched():  # A direct read never lets other greenlets run.
                 return get(client, *args, **named)
             given: dict[str, Any] = named
             terms = client._async._terms(given.get("consistency"), given.get("timeout")) if given else client._plain

@@ -32,11 +32,11 @@ PARSED_MAX = 64
 _BLANK_LINE = b"\r\n\r\n"
 _REST = rb"[A-Za-z0-9._~!$&'()*+,;=:@%/?-]{0,4000}"
 _PATHS = {**shared_calls.PATHS, "HEAD": (KEYS,), "POST": (*shared_calls.PATHS["POST"], CALLS)}
-"""The routes that need nothing of aiohttp's request: those that can be calls, and shared requests themselves."""
-_KEY_LINE = re.compile(
-    rb"(%b) (%b) HTTP/1\.1\r\n"
-    % ("|".join(f"{method}(?= (?:{'|'.join(paths)}))" for method, paths in _PATHS.items()).encode(), _REST)
-)
+"""The routes that need nothing of aiohttp's request: those that can be calls, and shared requests themselves.
+A path that lacks its key or name is left to aiohttp."""
+_METHOD = "|".join(f"{method}(?= (?:{'|'.join(paths)})(?!(?<=/)[ ?]))" for method, paths in _PATHS.items()).encode()
+"""Matches a method if one of its paths follows."""
+_KEY_LINE = re.compile(rb"(%b) (%b) HTTP/1\.1\r\n" % (_METHOD, _REST))
 """The characters of RFC 3986, but for those that aiohttp's parser has a word to say about. So it has of long lines."""
 _CHANGING = re.compile(
     rb"\r\n(Content-Length|If-Match|If-None-Match|KV-Turn|Idempotency-Key|X-Request-Id|Traceparent"

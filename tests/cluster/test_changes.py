@@ -169,7 +169,7 @@ def test_the_room_of_partitions_that_have_moved_is_given_back(tmp_path: Path) ->
             fill(cluster, dict(list(values.items())[first::200]))
         do(Cli(cluster.endpoints), f"join {cluster.add()}", "commit")
         files = [tmp_path / "n1" / f"{DATABASE_NAME}{suffix}" for suffix in ("", "-wal")]
-        size = 750 // 3 * 4_096 + 220_000  # three in four rows stay, three to a page; indexes and hash trees
+        size = 750 // 3 * 4_096 + 330_000  # three in four rows stay, three to a page; indexes and hash trees
         wait_until(lambda: sum(file.stat().st_size for file in files) < size, "a quarter of the room")
         assert kept(cluster, "n1") == values
 

@@ -493,6 +493,7 @@ async def left_by_a_crash(folder: Path, *, checkpointed: bool) -> Log:
     await engine.open()
     for number in range(1, 100):
         await engine.write(batch_number(number))
+        await engine.fold()  # This keeps the batches out of the state journal, whose rows would take another commit.
     await engine.close()
     engine = SqliteEngine(folder)
     await engine.open()

@@ -9,6 +9,7 @@ import pytest
 
 from kvstore.http.dispatch import Route
 from kvstore.http.overload import VITAL
+from kvstore.shared_calls import may_share
 from tests.kvstore.http.conftest import Node, Start
 from tests.kvstore.http.test_straight import GET, ask, go_on, tasks_made, under_way
 
@@ -26,10 +27,10 @@ def served(node: Node) -> list[tuple[str, str, Route]]:
 async def answers(node: Node, method: str, path: str, route: Route, lines: str) -> list[tuple[int, bytes, bytes]]:
     """One of aiohttp's handler, and one of the quick lane where the route has one."""
     length = "Content-Length: 0\r\n" if method in ("PUT", "POST") else ""
-    request = f"{method} {path} HTTP/1.1\r\n{lines}\r\nX-Of: {method}\r\n{length}\r\n".encode()
+    request = f"{method} {path} HTTP/1.1\r\n{lines}\r\nX-Of: {method} {path}\r\n{length}\r\n".encode()
     stream = await asyncio.open_connection("127.0.0.1", node.port)
     found = []
-    for takes_lane in [False, True] if route.begin is not None else [False]:
+    for takes_lane in [False, True] if route.begin is not None or may_share(method, path) else [False]:
         with tasks_made() as made:
             found.append(await ask(stream, request))
         assert ("RequestHandler._handle_request" not in made) is takes_lane, (method, path)

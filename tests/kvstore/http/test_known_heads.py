@@ -64,7 +64,7 @@ async def test_values_that_are_others_each_time_are_read_anew(node: Node) -> Non
         PUT.replace(b"HTTP/1.1", b"HTTP/1.0"),
         PUT.replace(b"PUT", b"POST"),
         PUT.replace(b"PUT", b"put"),
-        PUT.replace(b"/v1/kv/", b"/v1/locks/"),
+        PUT.replace(b"/v1/kv/", b"/v1/votes/"),
         PUT.replace(b"Length: 5", b"Length: +5"),
         PUT.replace(b"Length: 5\r\n\r\nvalue", b"Length: \r\n\r\n"),
         GET.replace(b"\r\n\r\n", b"\r\nContent-Length: \r\n\r\n"),

@@ -102,6 +102,13 @@ async def test_keeping_a_lock_and_giving_it_back_are_never_refused(
     assert (await hanging).status == 404
 
 
+async def test_the_repeated_refusal_of_a_put_is_not_given_to_a_renewal_with_the_same_headers(full: Node) -> None:
+    token = (await full.ask("POST", "/v1/locks/l", json={"owner": "a", "ttl": "60s"})).json["token"]
+    for _ in range(3):
+        assert (await full.ask("PUT", "/v1/kv/k", json={"token": token})).status == 503
+    assert (await full.ask("PUT", "/v1/locks/l", json={"token": token})).status == 200
+
+
 async def test_who_waits_for_a_lock_takes_nobodys_place(start: Start) -> None:
     node = await start()
     await node.ask("POST", "/v1/locks/l", json={"owner": "a", "ttl": "60s"})
