@@ -57,6 +57,7 @@ def test_nodes_don_t_take_the_processor_from_each_other_for_every_message(cluste
 def test_a_healthy_cluster_never_fails_whatever_the_mix(
     cluster3: ClusterHarness, clients: dict[str, Client], keys: int
 ) -> None:
+    see_all(clients)  # The test before this one may have just restarted a node.
     names = [f"mix/{keys}/{number}" for number in range(keys)]
 
     def work(number: int, client: Client) -> Counter[int]:
