@@ -58,7 +58,7 @@ from kvstore.cluster.requests import (
 from kvstore.cluster.tasks import safely
 from kvstore.storage.ballot import NONE
 from kvstore.storage.keyspace import partition_of
-from kvstore.storage.record import Record, is_intent
+from kvstore.storage.record import INTENT_TYPE, Record, is_intent
 
 TOGETHER_BYTES_MAX = 16 * 1024
 """A larger value is forwarded by itself, so that the others do not wait for its bytes."""
@@ -201,8 +201,9 @@ class Coordinator:
     def begin_read(self, request: ReadRequest, on_outcome: Callable[[ReadOutcome], None]) -> None:
         """The same; on_outcome is called once, maybe before this returns."""
         topology = self._topology()
-        slots = topology.replicas_of(request.key)
-        own, votes = self._own_slot, topology.votes_of(request.key)
+        partition = partition_of(request.key, topology.partitions)
+        slots, own = topology.replica_slots[partition], self._own_slot
+        votes = len if topology.move is None else topology.votes[partition]
         if request.needed > topology.n or (request.level is Level.STRONG and request.needed < topology.majority):
             request = replace(request, needed=fitted(request.level, topology.n, request.needed))
         may_be_alone = request.level is not Level.STRONG and request.needed == 1
@@ -216,7 +217,7 @@ class Coordinator:
             on_outcome(Unavailable(request.needed, votes(alive), topology.names(alive)))
             return
         if votes is not len:  # first those who count in both sets, last those who may not have the key yet
-            sets = topology.sets[partition_of(request.key, topology.partitions)]
+            sets = topology.sets[partition]
             alive = tuple(sorted(alive, key=lambda slot: [slot not in one for one in sets]))
         reading = _Reading(self, topology, request, slots, alive, on_outcome)
         are_two_enough = request.needed == topology.majority == 2 and len(alive) > 1 and votes(alive[:2]) >= 2
@@ -276,7 +277,10 @@ class Coordinator:
         A transaction responds before it resolves its intents. So a read that finds an intent looks up the verdict, and
         returns the new value if the transaction has committed. If the verdict is out of reach, it returns the old one.
         """
-        if record is None or (intent := intent_of(record)) is None or intent.after is None:
+        if record is None or not (record.expires_at_ms or record.content_type == INTENT_TYPE):
+            on_outcome(Found(record, len(replicas), replicas))
+            return
+        if (intent := intent_of(record)) is None or intent.after is None:
             on_outcome(Found(self.shown(request.key, record), len(replicas), replicas))
             return
 

@@ -130,6 +130,8 @@ class Connection(web.RequestHandler):
             access_log=cast(Any, None),
         )
         self.listener = listener
+        self.loop_time = asyncio.get_running_loop().time
+        """Looking the loop up for each response would cost a system call."""
         self.wire: asyncio.Transport | None = None
         """The transport, which aiohttp forgets when it closes it, though there may be something left to write."""
         self.client: WaitingClient | None = None
@@ -295,7 +297,7 @@ class Connection(web.RequestHandler):
         transport = self.transport
         if transport is not None and not transport.is_closing():
             transport.write(wire)
-            self.quiet_since_s = _now_s()
+            self.quiet_since_s = self.loop_time()
             if not keep_alive:
                 self.force_close()
         if not self.writing_paused or transport is None:

@@ -192,8 +192,8 @@ class Dispatcher:
         self.clock = monotonic  # uvloop's counts whole milliseconds, and most reads take less
         self._id_prefix = secrets.token_hex(4)
         self._ids = 0
-        self._second = -1
-        self._date_lines = ""
+        self._lines_ms = -1
+        self._time_lines = ""
         self._idle = asyncio.Event()
         self.onlooker: Onlooker | None = None
         self.in_flight = 0
@@ -432,14 +432,14 @@ class Dispatcher:
             log.debug("request", method=head.method, path=shown_path(head), status=answer.status, id=visit.request_id)
 
     def _common(self, request_id: str) -> str:
-        """The header lines that every answer has."""
-        second = self._wall_ms() // 1000
-        if second != self._second:
-            self._second = second
-            self._date_lines = f"Server: kvstore/{VERSION}\r\nDate: {http_date(second)}\r\n"
-        now_ms = self._view.request_time_ms()
-        time_line = "" if now_ms is None else f"{request_ids.CLUSTER_TIME}: {now_ms}\r\n"
-        return f"X-Request-Id: {request_id}\r\n{self._date_lines}{time_line}"
+        """Return the header lines that every response has. Those with a time are made once per millisecond."""
+        wall_ms = self._wall_ms()
+        if wall_ms != self._lines_ms:
+            self._lines_ms = wall_ms
+            now_ms = self._view.request_time_ms()
+            time_line = "" if now_ms is None else f"{request_ids.CLUSTER_TIME}: {now_ms}\r\n"
+            self._time_lines = f"Server: kvstore/{VERSION}\r\nDate: {http_date(wall_ms // 1000)}\r\n{time_line}"
+        return f"X-Request-Id: {request_id}\r\n{self._time_lines}"
 
     def next_id(self) -> str:
         """For a request whose client has given it none."""

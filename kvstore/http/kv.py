@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import NamedTuple
 
 import msgspec
@@ -123,16 +124,14 @@ class KeyValue:
         condition, fence = found
         wanted = ReadRequest(visit.name, choice.level, choice.reads_needed, choice.timeout_s, fence, choice.at_least)
         if self._budget.try_reserve(visit, visit.name):
-            self._begin_read(visit, wanted, condition)
+            self._backend.begin_read(wanted, partial(visit.respond, self._told, visit, wanted, condition))
         else:
             visit.follow(self._read_in_turn(visit, wanted, condition))
 
     async def _read_in_turn(self, visit: Visit, wanted: ReadRequest, condition: Preconditions | None) -> None:
         left_s = await self._budget.reserve_key(visit, wanted.key)
-        self._begin_read(visit, replace(wanted, timeout_s=left_s), condition)
-
-    def _begin_read(self, visit: Visit, wanted: ReadRequest, condition: Preconditions | None) -> None:
-        self._backend.begin_read(wanted, lambda outcome: visit.respond(self._told, visit, wanted, condition, outcome))
+        wanted = replace(wanted, timeout_s=left_s)
+        self._backend.begin_read(wanted, partial(visit.respond, self._told, visit, wanted, condition))
 
     async def put(self, visit: Visit) -> None:
         """PUT. What can be refused by its head is refused before its body is read."""
@@ -211,8 +210,12 @@ class KeyValue:
         self._begin_write(visit, replace(wanted, timeout_s=left_s), narrower)
 
     def _begin_write(self, visit: Visit, wanted: WriteRequest, narrower: Preconditions | None) -> None:
+        if narrower is None:
+            self._backend.begin_write(wanted, partial(visit.respond, self._written, visit, wanted))
+            return
+
         def ended(outcome: WriteOutcome) -> None:  # a function that names itself would be garbage that only gc finds
-            if narrower is None or (found := narrowed(narrower, outcome)) is None:
+            if (found := narrowed(narrower, outcome)) is None:
                 visit.respond(self._written, visit, wanted, outcome)
             else:
                 again = replace(wanted, condition=found)
