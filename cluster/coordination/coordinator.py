@@ -210,7 +210,7 @@ class Coordinator:
         if may_be_alone and own in slots and votes((own,)) and self._is_readable(own):
             state = self._replica.peek_committed(request.key)
             if state is not None:
-                self.end_weak_read(request, state.record, (topology.by_slot[own].name,), on_outcome)
+                self.end_weak_read(request, state.record, (topology.by_slot[own].name,), request.timeout_s, on_outcome)
                 return
         alive = self._nearest_first(slots)
         if votes(alive) < request.needed:
@@ -270,9 +270,10 @@ class Coordinator:
         request: ReadRequest,
         record: Record | None,
         replicas: tuple[str, ...],
+        left_s: float,
         on_outcome: Callable[[ReadOutcome], None],
     ) -> None:
-        """Respond to a weak or eventual read with the newest record that these replicas have.
+        """Respond to a weak or eventual read, within `left_s` seconds, with the newest record of these replicas.
 
         A transaction responds before it resolves its intents. So a read that finds an intent looks up the verdict, and
         returns the new value if the transaction has committed. If the verdict is out of reach, it returns the old one.
@@ -290,7 +291,7 @@ class Coordinator:
             shown = self.shown(request.key, record, is_committed=committed == intent.version)
             on_outcome(Found(shown, len(replicas), replicas))
 
-        timeout_s = min(VERDICT_LOOKUP_S, request.timeout_s / 2)
+        timeout_s = min(VERDICT_LOOKUP_S, left_s / 2)
         self.begin_read(
             ReadRequest(intent.attempt.register, Level.STRONG, self._topology().majority, timeout_s), looked_up
         )
@@ -373,7 +374,8 @@ class _Reading:
         if end.record is not None:  # whoever read it here and writes here next means to replace it
             context.ballots.absorb(end.record.ballot)
         if isinstance(end, Newest):
-            safely(self._coordinator.end_weak_read, self._request, end.record, names, self._on_outcome)
+            left_s = self.deadline_s - context.clock.monotonic_s()
+            safely(self._coordinator.end_weak_read, self._request, end.record, names, left_s, self._on_outcome)
         else:
             safely(self._on_outcome, Found(end.record, len(names), names))
         Repair(context, self._topology, self._request.key).begin(end.record, self._read.held)

@@ -6,10 +6,11 @@ import asyncio
 
 import pytest
 
+from kvstore.cluster.coordination.drive import SWEEP_S
 from kvstore.cluster.levels import Level
 from kvstore.cluster.protocol.edits import Edit, Set
 from kvstore.cluster.protocol.intents import Decide, Unlock
-from kvstore.cluster.protocol.messages import REQUEST_LOG_PROTOCOL, Accept, AcceptMany, DigestRead, PrepareMany
+from kvstore.cluster.protocol.messages import REQUEST_LOG_PROTOCOL, Accept, AcceptMany, DigestRead, PrepareMany, Read
 from kvstore.cluster.requests import Found
 from kvstore.cluster.transactions.outcomes import Ended, Once, TransactionRequest
 from kvstore.storage.ballot import NONE
@@ -87,6 +88,17 @@ async def test_a_weak_read_shows_the_old_value_until_the_transaction_commits() -
     assert isinstance(found, Found)
     assert found.record.value == b"old"
     writing.cancel()
+
+
+async def test_a_slow_weak_read_does_not_look_for_a_verdict_beyond_its_timeout() -> None:
+    cluster, keys = await with_two_keys()
+    hold_back(cluster, Unlock)
+    await write_new(cluster, keys)
+    cluster.network.treat(Fate.DELIVERED, Read, answer_after_s=0.07)
+    now_s = asyncio.get_running_loop().time
+    began_s = now_s()
+    assert isinstance(await cluster.get(2, keys[0], level=Level.WEAK, needed=2, timeout_s=0.09), Found)
+    assert now_s() - began_s <= 0.09 + SWEEP_S
 
 
 async def test_an_attempt_does_not_commit_if_a_write_has_replaced_one_of_its_intents() -> None:
