@@ -123,9 +123,16 @@ def _is_linearizable(world: World) -> None:
 
 
 def _values_were_written(key: str, operations: list[Operation]) -> None:
-    """Whatever anybody reads, at any level, somebody wrote, and was not told that it surely is not there."""
+    """Every value that was read was written, by a write that was not reported as not applied.
+
+    There is one exception. An attempt of a write with a request id can reach a minority, where a weak read finds it,
+    and a later attempt can then find the condition false (docs/protocol.md, "Retry-safe writes").
+    """
     written = {one.value for one in operations if is_write(one) and one.outcome not in ("fail", "conflict")}
+    never_chosen = {one.value for one in operations if one.has_request_id and one.outcome == "conflict"}
     for one in operations:
+        if one.kind == "weak-read" and one.seen in never_chosen:
+            continue
         if one.seen is not None and one.seen not in written:
             raise Violation(
                 f"{one.process} saw {one.seen} under {key}, which nobody wrote, or which surely was not applied"

@@ -310,6 +310,7 @@ class Client:
             process, key, value, level=level, condition=condition, expected=expected, fence=fence
         )
         if level is Level.STRONG and self.options.logged and self.random.random() < self.options.logged:
+            operation.has_request_id = True
             outcome = await self.retried(host, lambda node, id_: node.write(replace(request, request=id_)))
         else:
             outcome = await self.ask(host, lambda node: node.write(request), self.options.timeout_s)

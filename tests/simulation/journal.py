@@ -37,6 +37,7 @@ class Operation:
     version: int = 0
     replicas: tuple[str, ...] = ()
     fence: int = 0
+    has_request_id: bool = False
 
 
 @dataclass
