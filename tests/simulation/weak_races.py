@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from kvstore.cluster.levels import Level, majority
 from kvstore.cluster.protocol.edits import Append, Edit, Set, Touch
+from kvstore.cluster.protocol.intents import intent_of
 from kvstore.cluster.requests import Condition, ConditionKind, WriteRequest, Written
 from kvstore.cluster.transactions.outcomes import TransactionRequest
 from tests.simulation.clients import Client
@@ -108,5 +109,8 @@ async def touch_while_the_only_copy_is_away(world: World) -> None:
 def check(world: World, race: Race) -> None:
     """Raise Violation if the key's final value lacks the weak write."""
     final, _ = world.final(race.write.key)
-    if not race.allows(final and final.value):
+    # An intent whose coordinator has died stays until the key is read. It may end as either of its two records.
+    intent = intent_of(final)
+    records = [final] if intent is None else [intent.before, intent.after or intent.before]
+    if not all(race.allows(record and record.value) for record in records):
         raise Violation(f"an edit undid the acknowledged weak write {race.write}; edits: {race.edits}; final: {final}")
