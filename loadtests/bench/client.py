@@ -78,7 +78,7 @@ class KvstoreCalls:
 
 
 class EtcdCalls:
-    """The same calls on etcd. The callers are spread over one client per member."""
+    """Return the equivalent calls for etcd. The callers are spread over one client per member."""
 
     def __init__(self, clients: Sequence[Any], keys: Sequence[str]) -> None:
         self._clients, self._key = clients, partial(random.choice, [key.encode() for key in keys])

@@ -25,7 +25,7 @@ def network_of(path: str) -> str | None:
 
 
 def network_in(mounts: str, path: str) -> str | None:
-    """The same, by the text of /proc/self/mountinfo."""
+    """Look the path up in the text of /proc/self/mountinfo."""
     kind = _file_system_in(mounts, path)
     return kind if _NETWORK.fullmatch(kind) else None
 

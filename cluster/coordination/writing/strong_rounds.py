@@ -65,14 +65,14 @@ class Proposing(Protocol):
 
 
 class AcceptRound(Round[Proposing]):
-    """The accepts of one message."""
+    """Sends the accepts of several writes in one message."""
 
     request: AcceptMany
 
     def granted(self, places: list[int], slots: tuple[int, ...]) -> None:
-        """They are chosen."""
+        """Finish the writes that a majority has accepted."""
         primary, accepts, names = self.owner, self.request.accepts, self.topology.names(slots)
-        told: dict[Batch, list[tuple[int, Written]]] = {}
+        written: dict[Batch, list[tuple[int, Written]]] = {}
         copies = self.count(slots)
         for at in places:
             accept, (batch, place) = accepts[at], self.writes[at]
@@ -81,19 +81,19 @@ class AcceptRound(Round[Proposing]):
                 primary.prepared.put(key, accept.next_ballot, record)
             if primary.queues[key] is None and copies >= batch.needed and type(batch.changes[place][1]) is Put:
                 primary.release(key)
-                told.setdefault(batch, []).append((place, Written(record.origin, len(slots), names)))
+                written.setdefault(batch, []).append((place, Written(record.origin, len(slots), names)))
             else:
                 primary.decided(self.writes[at], self.topology, Chosen(record, slots))
-        for batch, outcomes in told.items():
+        for batch, outcomes in written.items():
             safely(batch.on_outcomes, outcomes)
 
     def left(self, place: int) -> None:
-        """See Round."""
+        """Run the full protocol for an accept that did not reach a majority."""
         self.owner.company.came()
         self.owner.converse(self.writes[place], self.topology, self.request.accepts[place])
 
     def overdue(self, place: int) -> None:
-        """See Round."""
+        """Report an unknown outcome, because the accept was sent and its time has run out."""
         write, votes = self.writes[place], self.votes(place)
         origin = self.request.accepts[place].record.origin
         self.owner.end(write, Unknown(write[0].needed, len(votes), (), origin))
@@ -105,7 +105,7 @@ class PrepareRound(Round[Proposing]):
     request: PrepareMany
 
     def granted(self, places: list[int], slots: tuple[int, ...]) -> None:
-        """They are promised, and nothing that is there has a say in them."""
+        """Send the accepts of the puts whose ballots a majority has promised."""
         next_ballots, writes = self.context.ballots.ticks(len(places)), [self.writes[at] for at in places]
         accepts = []
         for at, (batch, place), next_ballot in zip(places, writes, next_ballots, strict=True):
@@ -114,11 +114,11 @@ class PrepareRound(Round[Proposing]):
         self.owner.send(accepts, writes, self.asked, self.topology)
 
     def left(self, place: int) -> None:
-        """See Round."""
+        """Run the full protocol for a key that a majority did not promise."""
         self.owner.converse(self.writes[place], self.topology)
 
     def overdue(self, place: int) -> None:
-        """See Round. Nothing of it was sent."""
+        """Report that the write was not applied, because no accept was sent."""
         write = self.writes[place]
         self.owner.end(write, Unavailable(write[0].needed, len(self.votes(place)), ()))
 
@@ -133,7 +133,7 @@ class ComparingPrepareRound(PrepareRound):
     _summaries: dict[int, list[Summary]]
 
     def begin(self) -> None:
-        """See Round."""
+        """Send the prepares, and collect the summaries from the replies."""
         self._summaries = {}
         super().begin()
 

@@ -140,7 +140,7 @@ class _Connector(aiohttp.TCPConnector):
             number = connection.transport.get_extra_info("socket").fileno()
             is_new = number in self._unused
             self._unused.discard(number)
-            # Of a new connection something may be heard before anything is said: it is no node's, and is told as such.
+            # A peer that sends data before the first request is not a node, and the error says so.
             if not is_unusable(number, is_new):
                 if is_new and req.is_ssl() and connection.protocol is not None and (end := connection.protocol.closed):
                     end.add_done_callback(lambda done: done.cancelled() or done.exception())  # or asyncio logs it
@@ -157,7 +157,7 @@ class _Connector(aiohttp.TCPConnector):
 
 
 async def _hung_up(connection: Connection) -> NoNodeReachable:
-    """Of a new connection that the other end has closed. Its last word may be an alert of TLS, which says why."""
+    """Explain why the peer closed a new connection. Its last bytes may be a TLS alert with the reason."""
     assert connection.protocol is not None
     try:
         async with asyncio.timeout(LAST_WORD_S):
