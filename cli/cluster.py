@@ -18,8 +18,8 @@ from kvstore.cli.opening import with_nodes
 from kvstore.cli.options import KEY, Command, choices_options, option
 from kvstore.cli.output import note, show_fields, show_rows
 from kvstore.cli.progress import Progress
-from kvstore.cluster.moving import outcomes
-from kvstore.cluster.workers import work_on_all
+from kvstore.cluster.rebalancing import outcomes
+from kvstore.cluster.runtime.workers import work_on_all
 from kvstore.errors import KvstoreError, NoNodeReachable, NotAllowed
 from kvstore.paths import CLUSTER, PLACEMENT, PROGRESS
 

@@ -23,7 +23,7 @@ from kvstore.client.arguments import checked
 from kvstore.client.store import TIMEOUT_S
 from kvstore.client.values import Get, Put
 from kvstore.cluster.protocol.trace_messages import BUDGET_S, Span
-from kvstore.cluster.tracing.blame import walk
+from kvstore.cluster.tracing.attribution import walk
 from kvstore.durations import duration_text
 from kvstore.errors import KvstoreError
 from kvstore.paths import WHOAMI

@@ -11,14 +11,14 @@ from collections.abc import Callable
 from functools import partial
 from math import inf
 
+from kvstore.cluster.coordination.services import Parts
 from kvstore.cluster.link.transport import ask
 from kvstore.cluster.membership.failure_detector import HEARTBEAT_INTERVAL_S
-from kvstore.cluster.membership.fitness import Bar
+from kvstore.cluster.membership.health import Bar
+from kvstore.cluster.monitors.clock_skew import WallWatch
 from kvstore.cluster.protocol.messages import LATEST_PROTOCOL, Alive, Answer, Heartbeat, Respond
-from kvstore.cluster.repair.amnesia.recollection import Recollection
-from kvstore.cluster.repair.parts import Parts
+from kvstore.cluster.recovery.state_loss import Recollection
 from kvstore.cluster.snapshots.restore_status import RestoreStatus
-from kvstore.cluster.wall_watch import WallWatch
 
 QUICK_BEATS, QUICK_INTERVAL_S = 100, 0.02
 """A node that has just started asks what others remember of it before it takes part, and asks quickly for a while."""

@@ -15,31 +15,31 @@ from typing import Literal, get_args
 
 import structlog
 
-from kvstore.cluster.ballot_clock import BallotClock
-from kvstore.cluster.clock import Clock
 from kvstore.cluster.coordination.coordinator import Coordinator
-from kvstore.cluster.coordination.drive import BUDGET_SHARE, Context
+from kvstore.cluster.coordination.driver import BUDGET_SHARE, Context
+from kvstore.cluster.coordination.hints import BYTES_MAX, Hints
 from kvstore.cluster.coordination.reading.at_least import read_at_least
 from kvstore.cluster.coordination.reading.listing import Listing
 from kvstore.cluster.coordination.reading.sizes import ValueSizes
-from kvstore.cluster.coordination.writing.company import Company
+from kvstore.cluster.coordination.services import Parts
+from kvstore.cluster.coordination.writing.contention import Company
+from kvstore.cluster.coordination.writing.displaced_writes import MergeBack
 from kvstore.cluster.coordination.writing.forwarding import Forwards
-from kvstore.cluster.coordination.writing.merge_back import MergeBack
 from kvstore.cluster.coordination.writing.primary import Primary
-from kvstore.cluster.coordination.writing.succession import Succession
+from kvstore.cluster.coordination.writing.primary_handoff import Succession
 from kvstore.cluster.coordination.writing.unprepared import UnpreparedPuts
-from kvstore.cluster.coordination.writing.weak_writing import WeakWriter
+from kvstore.cluster.coordination.writing.weak_writes import WeakWriter
 from kvstore.cluster.heartbeats import Heartbeats
+from kvstore.cluster.link.span_recorder import Recorder
 from kvstore.cluster.link.transport import Transport, ask
-from kvstore.cluster.locks.locks import ClusterLocks
+from kvstore.cluster.locks.service import ClusterLocks
 from kvstore.cluster.membership.failure_detector import HEARTBEAT_INTERVAL_S
-from kvstore.cluster.membership.fitness import Fitness, Roster
+from kvstore.cluster.membership.health import Fitness, Roster
 from kvstore.cluster.membership.topology import Topology
-from kvstore.cluster.moving.admin import Admin
-from kvstore.cluster.moving.entering import NEW_FOLDER, facts_of
-from kvstore.cluster.moving.mover import Mover
-from kvstore.cluster.moving.pace import BYTES_PER_S, Pace
-from kvstore.cluster.moving.register import TopologyRegister
+from kvstore.cluster.model.requests import FencedReadOutcome, ReadRequest
+from kvstore.cluster.monitors.clock_skew import WallWatch
+from kvstore.cluster.monitors.disk import RESERVE_BYTES, DiskWatch
+from kvstore.cluster.protocol.disk_full import TOKENS_KEY
 from kvstore.cluster.protocol.lock_messages import LockRequest
 from kvstore.cluster.protocol.messages import (
     AcceptMany,
@@ -61,8 +61,8 @@ from kvstore.cluster.protocol.messages import (
     Unfit,
     WrongEpoch,
 )
-from kvstore.cluster.protocol.moving_messages import HandOver, MovingRequest, Report
 from kvstore.cluster.protocol.prepared import PREPARED_MS_MAX, PreparedBallots
+from kvstore.cluster.protocol.rebalancing_messages import HandOver, MovingRequest, Report
 from kvstore.cluster.protocol.repair_messages import (
     CompareEntries,
     CompareLeaves,
@@ -75,32 +75,32 @@ from kvstore.cluster.protocol.repair_messages import (
     RaisePromise,
     RepairPartition,
 )
-from kvstore.cluster.protocol.room import TOKENS_KEY
 from kvstore.cluster.protocol.snapshot_messages import SnapshotRequest
 from kvstore.cluster.protocol.stats_messages import AskStats, Figures, Stats
 from kvstore.cluster.protocol.trace_messages import Recount
 from kvstore.cluster.protocol.watch_messages import AskExpiring, Follow
-from kvstore.cluster.repair.amnesia.recollection import Recollection
+from kvstore.cluster.rebalancing.admin import Admin
+from kvstore.cluster.rebalancing.epoch_metadata import NEW_FOLDER, facts_of
+from kvstore.cluster.rebalancing.rebalancer import Mover
+from kvstore.cluster.rebalancing.throttle import BYTES_PER_S, Pace
+from kvstore.cluster.rebalancing.topology_register import TopologyRegister
+from kvstore.cluster.recovery.state_loss import Recollection
 from kvstore.cluster.repair.anti_entropy.loop import INTERVAL_S, AntiEntropy
-from kvstore.cluster.repair.disk_watch import RESERVE_BYTES, DiskWatch
-from kvstore.cluster.repair.floors.raising import PURGE_AFTER_S, FloorMember, Floors
-from kvstore.cluster.repair.hash_trees import HashTrees
-from kvstore.cluster.repair.hints import BYTES_MAX, Hints
-from kvstore.cluster.repair.parts import Parts
-from kvstore.cluster.replica.marks import PartitionMarks
+from kvstore.cluster.repair.tombstone_gc.collector import PURGE_AFTER_S, FloorMember, Floors
+from kvstore.cluster.replica.hash_trees import HashTrees
 from kvstore.cluster.replica.replica import Replica
-from kvstore.cluster.requests import FencedReadOutcome, ReadRequest
-from kvstore.cluster.snapshots.cuts import Cuts
+from kvstore.cluster.replica.watermarks import PartitionMarks
+from kvstore.cluster.runtime.ballot_clock import BallotClock
+from kvstore.cluster.runtime.clock import Clock
+from kvstore.cluster.runtime.tasks import Tasks, settle, until
+from kvstore.cluster.snapshots.preimages import Cuts
+from kvstore.cluster.snapshots.restore import Restoring
 from kvstore.cluster.snapshots.restore_status import RestoreStatus
-from kvstore.cluster.snapshots.restoring import Restoring
-from kvstore.cluster.snapshots.snapshots import Snapshots
-from kvstore.cluster.tasks import Tasks, settle, until
-from kvstore.cluster.tracing.recorder import Recorder
+from kvstore.cluster.snapshots.service import Snapshots
 from kvstore.cluster.tracing.tracer import Tracer
-from kvstore.cluster.transactions.transactions import Transactions
-from kvstore.cluster.wall_watch import WallWatch
-from kvstore.cluster.watching.asking import Asking
-from kvstore.cluster.watching.watches import Watches
+from kvstore.cluster.transactions.service import Transactions
+from kvstore.cluster.watching.peer_requests import Asking
+from kvstore.cluster.watching.service import Watches
 from kvstore.storage.engine import Engine
 from kvstore.storage.group_commit import GroupCommit
 from kvstore.storage.record import Record

@@ -10,12 +10,12 @@ from typing import get_args
 
 from kvstore import limits
 from kvstore.client.values import Count
-from kvstore.cluster.levels import Level, QuorumTooLarge, QuorumTooSmall, quorum_size
-from kvstore.cluster.locks import lock_state
-from kvstore.cluster.locks.vote import VALUE_BYTES_MAX, Proposal
-from kvstore.cluster.protocol.edits import DIGITS_MAX, Add, Edit
+from kvstore.cluster.model.consistency import Level, QuorumTooLarge, QuorumTooSmall, quorum_size
+from kvstore.cluster.model.locks import state
+from kvstore.cluster.model.locks.vote import VALUE_BYTES_MAX, Proposal
+from kvstore.cluster.model.operations import DIGITS_MAX, Add, Edit
+from kvstore.cluster.model.requests import ALWAYS, Condition, Fence
 from kvstore.cluster.protocol.messages import KEY_BYTES_MAX
-from kvstore.cluster.requests import ALWAYS, Condition, Fence
 from kvstore.durations import in_words
 from kvstore.errors import BadFence, BadRequest, NeedsStrong, TooLarge
 
@@ -58,12 +58,12 @@ def key(said: bytes) -> bytes:
 
 def lock_name(said: bytes) -> str:
     """The name of a lock, a vote or an election."""
-    return text("name", said, lock_state.NAME_BYTES_MAX, code="bad-key").decode()
+    return text("name", said, state.NAME_BYTES_MAX, code="bad-key").decode()
 
 
 def owner(name: str, said: str) -> str:
     """Who holds a lock, or wants to; a candidate."""
-    return text(name, said.encode(), lock_state.OWNER_BYTES_MAX).decode()
+    return text(name, said.encode(), state.OWNER_BYTES_MAX).decode()
 
 
 def content_type(said: str) -> str:
@@ -95,7 +95,7 @@ def whole(name: str, said: float, least: int, most: int) -> int:
 
 def permits(said: float) -> int:
     """How many may hold a lock at once."""
-    return whole("permits", said, 1, lock_state.PERMITS_MAX)
+    return whole("permits", said, 1, state.PERMITS_MAX)
 
 
 def limit(said: int) -> int:
@@ -117,12 +117,12 @@ def ttl_ms(said_ms: float) -> int:
 
 def lease_ms(said_ms: float) -> int:
     """How long a grant of a lock lasts without a renewal."""
-    return time_ms("ttl", said_ms, lock_state.TTL_S_MIN, lock_state.TTL_S_MAX)
+    return time_ms("ttl", said_ms, state.TTL_S_MIN, state.TTL_S_MAX)
 
 
 def wait_s(said_ms: float) -> float:
     """Check how long one HTTP request may wait for a lock, and return it in seconds."""
-    return time_ms("wait", said_ms, 0, lock_state.WAIT_S_MAX) / 1000
+    return time_ms("wait", said_ms, 0, state.WAIT_S_MAX) / 1000
 
 
 def total_wait_s(seconds: float) -> float:
@@ -206,7 +206,7 @@ def condition(said: Condition, wanted: Level) -> Condition:
 
 def fence(lock: bytes, number: object, wanted: Level, done: str) -> Fence:
     """The fence of a request. done: what it would have, read or written."""
-    why = _why_no_text(lock, 1, lock_state.NAME_BYTES_MAX)
+    why = _why_no_text(lock, 1, state.NAME_BYTES_MAX)
     if why is not None:
         why = f"the name of its lock can't be one: {why}"
     elif isinstance(number, bool) or not isinstance(number, int) or not 1 <= number <= limits.FENCE_MAX:

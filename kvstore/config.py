@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from kvstore.addresses import Address, MemberAddress
-from kvstore.cluster.repair.floors.criterion import shortest_purge_after_s
+from kvstore.cluster.repair.tombstone_gc.safe_watermark import shortest_purge_after_s
 from kvstore.settings import SETTINGS, NodeConfig, Setting
 from kvstore.settings.files import read_toml, shown_path
 from kvstore.settings.values import bare

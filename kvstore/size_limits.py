@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 from kvstore import limits
-from kvstore.cluster.protocol.edits import Append, Edit, Failed, Get, Set, Unsuitable
+from kvstore.cluster.model.operations import Append, Edit, Failed, Get, Set, Unsuitable
 from kvstore.errors import TooLarge
 
 _EXCEEDED = {

@@ -20,7 +20,7 @@ from typing import Any
 import aiohttp
 import click
 
-from kvstore.cluster.workers import work_on_all
+from kvstore.cluster.runtime.workers import work_on_all
 from kvstore.local_cluster import LocalCluster, free_layout, plain_environment
 
 CHANGES = (("join", "n2", "n3"), ("join", "n4", "n5"), ("leave", "n2", "n3"))

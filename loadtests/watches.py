@@ -16,7 +16,7 @@ import click
 import psutil
 
 import kvstore
-from kvstore.cluster.tasks import until
+from kvstore.cluster.runtime.tasks import until
 from kvstore.http.server import allow_files
 from kvstore.local_cluster import HOST
 from loadtests.cluster import LoadCluster, fresh_cluster

@@ -7,7 +7,7 @@ A ballot is a 63-bit integer, so that SQLite, msgpack and Python all carry it as
     10 bits  slot of the node that issued it
 
 Zero is below every ballot that a node issues and stands for "none yet". The slot makes ballots of
-different nodes differ; the clock (cluster/ballot_clock.py) makes those of one node differ.
+different nodes differ; the clock (cluster/runtime/ballot_clock.py) makes those of one node differ.
 """
 
 from __future__ import annotations

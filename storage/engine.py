@@ -33,7 +33,7 @@ class Batch:
     drop: set[bytes] = field(default_factory=set)
     """Keys whose rows go, promise and all. Never one that is in `states` too."""
     leaves: dict[int, int] = field(default_factory=dict)
-    """The new sum of each leaf of the hash trees that changed, by the leaf's number (cluster/repair/hash_trees.py)."""
+    """The new sum of each leaf of the hash trees that changed, by the leaf's number (cluster/replica/hash_trees.py)."""
     leaves_are_all: bool = False
     """Whether `leaves` are all there are: a leaf that is not among them is empty from then on."""
     hints: dict[int, Hint] = field(default_factory=dict)

@@ -28,7 +28,7 @@ class Lineage(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The earlier writes that an edited value derives from.
 
     An edit has a newer origin than a weak write that it never saw. These two numbers let that weak write be recognised
-    as still unapplied (Merge, in cluster/protocol/changes.py). Releases before this field drop it, which only makes
+    as still unapplied (Merge, in cluster/model/changes.py). Releases before this field drop it, which only makes
     the record supersede more weak writes.
     """
 

@@ -14,7 +14,7 @@ from kvstore.cli.errors import CommandFailed, ExitCode, in_words
 from kvstore.cli.output import note, show_fields
 from kvstore.cli.progress import Progress
 from kvstore.client.over_http.nodes import Nodes
-from kvstore.cluster.snapshots.entries import Entry
+from kvstore.cluster.protocol.snapshot_entries import Entry
 from kvstore.errors import KvstoreError
 
 UNFINISHED = (

@@ -20,7 +20,7 @@ from kvstore.cli.errors import CommandFailed, ExitCode
 from kvstore.cli.output import note, show_fields
 from kvstore.cli.progress import Progress
 from kvstore.client.over_http.nodes import Nodes
-from kvstore.cluster.clock import SystemClock
+from kvstore.cluster.runtime.clock import SystemClock
 from kvstore.errors import KvstoreError
 
 ATTEMPTS = 12

@@ -11,7 +11,7 @@ from typing import Literal, NamedTuple
 from kvstore.addresses import without_user
 from kvstore.cli.checking.diagnosis import Diagnosis
 from kvstore.cli.checking.others import Others
-from kvstore.cluster.repair.amnesia import quarantine
+from kvstore.cluster.recovery import quarantine
 from kvstore.storage.sqlite.checking.files import MEMORY_NAMES
 from kvstore.storage.sqlite.checking.findings import Part
 from kvstore.storage.sqlite.folder import RESERVE_NAME

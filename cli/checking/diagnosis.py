@@ -8,10 +8,10 @@ from pathlib import Path
 import msgspec
 
 from kvstore.cluster.membership.topology import Member, Topology, decode_topology
-from kvstore.cluster.moving.entering import SLOT, TOPOLOGY
-from kvstore.cluster.repair.amnesia.quarantine import QUARANTINE
-from kvstore.cluster.repair.amnesia.verification import RECOVERY
-from kvstore.cluster.repair.hash_trees import LEAVES, HashTrees, digest
+from kvstore.cluster.rebalancing.epoch_metadata import SLOT, TOPOLOGY
+from kvstore.cluster.recovery.quarantine import QUARANTINE
+from kvstore.cluster.recovery.startup_check import RECOVERY
+from kvstore.cluster.replica.hash_trees import LEAVES, HashTrees, digest
 from kvstore.node.belonging import MEMBER
 from kvstore.storage.keyspace import hash_of
 from kvstore.storage.sqlite.checking.findings import Finding, Part

@@ -14,11 +14,11 @@ from kvstore.cli.choices import Choices
 from kvstore.cli.cluster import Sighting, ask_everybody, is_member
 from kvstore.cli.errors import GIVE_A_TOKEN
 from kvstore.client.over_http.nodes import Nodes
+from kvstore.cluster.link.discovery import who_listens
 from kvstore.cluster.link.handshake import PROTOCOL_VERSION, Identity
-from kvstore.cluster.link.knocking import who_listens
 from kvstore.cluster.membership.topology import Member, Topology
 from kvstore.cluster.protocol.messages import MOVING_PROTOCOL
-from kvstore.cluster.workers import work_on_all
+from kvstore.cluster.runtime.workers import work_on_all
 from kvstore.errors import KvstoreError
 from kvstore.paths import PLACEMENT
 

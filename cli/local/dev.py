@@ -25,7 +25,7 @@ from kvstore.cli.errors import CommandFailed, ExitCode
 from kvstore.cli.options import Decorated, NewPath, Read, option, variable_of
 from kvstore.cli.output import note
 from kvstore.client.credentials import VARIABLES
-from kvstore.cluster.workers import work_on_all
+from kvstore.cluster.runtime.workers import work_on_all
 from kvstore.durations import seconds_of
 from kvstore.local_cluster import (
     EXPLAIN_EVERY_S,

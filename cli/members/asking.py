@@ -17,7 +17,7 @@ from kvstore.cli.cluster import ANSWER_TIMEOUT_S, is_member
 from kvstore.cli.errors import CommandFailed, ExitCode
 from kvstore.client.over_http.answers import read
 from kvstore.client.over_http.nodes import Nodes, Request
-from kvstore.cluster.workers import work_on_all
+from kvstore.cluster.runtime.workers import work_on_all
 from kvstore.errors import KvstoreError, NoNodeReachable, ReadFailed, Unavailable
 from kvstore.paths import CLUSTER
 

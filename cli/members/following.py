@@ -11,7 +11,7 @@ from kvstore.cli.errors import CommandFailed, ExitCode
 from kvstore.cli.members.asking import Members
 from kvstore.cli.members.showing import how_far, is_under_way
 from kvstore.cli.progress import Progress as Bar
-from kvstore.cluster.moving.outcomes import Progress
+from kvstore.cluster.rebalancing.outcomes import Progress
 from kvstore.errors import KvstoreError, NotAllowed
 from kvstore.paths import PROGRESS
 

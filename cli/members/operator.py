@@ -15,7 +15,7 @@ from kvstore.cli.members.following import follow
 from kvstore.cli.members.showing import is_under_way, show_loss, show_plan, show_progress, show_staged
 from kvstore.cli.output import note
 from kvstore.client.over_http.nodes import Nodes
-from kvstore.cluster.moving.outcomes import Loss, Plan, Progress
+from kvstore.cluster.rebalancing.outcomes import Loss, Plan, Progress
 from kvstore.errors import ConditionFailed, KvstoreError, NotAllowed, OutcomeUnknown
 from kvstore.paths import ABORT, CLUSTER, COMMIT, PLAN, PROGRESS, RECOVER
 

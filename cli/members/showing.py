@@ -8,7 +8,7 @@ from collections.abc import Iterable
 import msgspec
 
 from kvstore.cli.output import note, print_table, show_fields, wants_json
-from kvstore.cluster.moving.outcomes import Loss, Plan, Progress
+from kvstore.cluster.rebalancing.outcomes import Loss, Plan, Progress
 
 _DOINGS = {
     "admitting": "telling the members",

@@ -29,7 +29,7 @@ from kvstore.cli.options import DURATION, KEY, LEVELS, choices_options, option, 
 from kvstore.cli.output import note, show_fields, visible, wants_json
 from kvstore.cli.progress import Progress
 from kvstore.cli.transfer.source_folder import SourceFile, Stored, Trouble, files_below, read_file
-from kvstore.cluster.workers import work_on_all
+from kvstore.cluster.runtime.workers import work_on_all
 from kvstore.errors import BadRequest, NoNodeReachable, NotAllowed, OutcomeUnknown, ReadFailed, Unavailable
 from kvstore.limits import TTL_S_MIN
 from kvstore.systems import IS_POSIX

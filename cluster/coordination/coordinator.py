@@ -19,8 +19,7 @@ from typing import cast
 
 from msgspec.structs import replace
 
-from kvstore.cluster import tasks
-from kvstore.cluster.coordination.drive import Context, Drive, OnOutcome
+from kvstore.cluster.coordination.driver import Context, Drive, OnOutcome
 from kvstore.cluster.coordination.expiry import is_doubtful, is_expired, settle
 from kvstore.cluster.coordination.granted_fences import GrantedFences
 from kvstore.cluster.coordination.reading.digest_reads import DigestReads
@@ -28,17 +27,12 @@ from kvstore.cluster.coordination.reading.read_repair import Repair
 from kvstore.cluster.coordination.writing.batch import Batch, batch_of_one, tell_alone
 from kvstore.cluster.coordination.writing.forwarding import Forwarding
 from kvstore.cluster.coordination.writing.primary import Primary
-from kvstore.cluster.coordination.writing.weak_writing import WeakWriter
-from kvstore.cluster.levels import Level, fitted
-from kvstore.cluster.membership.fitness import Bar, Fitness
+from kvstore.cluster.coordination.writing.weak_writes import WeakWriter
+from kvstore.cluster.membership.health import Bar, Fitness
 from kvstore.cluster.membership.topology import Topology
-from kvstore.cluster.protocol.changes import Put, highest_seen
-from kvstore.cluster.protocol.intents import decision_of, intent_of
-from kvstore.cluster.protocol.messages import Change, Outcome, Settled
-from kvstore.cluster.protocol.reader import Agreed, NeedsSettling, Newest, StrongRead, WeakRead
-from kvstore.cluster.protocol.room import change_needs_room
-from kvstore.cluster.replica.replica import Replica
-from kvstore.cluster.requests import (
+from kvstore.cluster.model.changes import Put, highest_seen
+from kvstore.cluster.model.consistency import Level, fitted
+from kvstore.cluster.model.requests import (
     BadFence,
     Conflict,
     Fence,
@@ -55,7 +49,13 @@ from kvstore.cluster.requests import (
     WriteOutcomes,
     WriteRequest,
 )
-from kvstore.cluster.tasks import safely
+from kvstore.cluster.protocol.disk_full import change_needs_room
+from kvstore.cluster.protocol.intents import decision_of, intent_of
+from kvstore.cluster.protocol.messages import Change, Outcome, Settled
+from kvstore.cluster.protocol.reader import Agreed, NeedsSettling, Newest, StrongRead, WeakRead
+from kvstore.cluster.replica.replica import Replica
+from kvstore.cluster.runtime import tasks
+from kvstore.cluster.runtime.tasks import safely
 from kvstore.storage.ballot import NONE
 from kvstore.storage.keyspace import partition_of
 from kvstore.storage.record import INTENT_TYPE, Record, is_intent

@@ -7,9 +7,9 @@ primary (protocol/proposer.py), and what that leaves on a majority is the answer
 
 from __future__ import annotations
 
-from kvstore.cluster.coordination.drive import Context
-from kvstore.cluster.protocol.changes import Settle
-from kvstore.cluster.requests import Fence
+from kvstore.cluster.coordination.driver import Context
+from kvstore.cluster.model.changes import Settle
+from kvstore.cluster.model.requests import Fence
 from kvstore.storage.record import Record, is_intent
 
 

@@ -53,11 +53,11 @@ from kvstore.cluster.link.handshake import (
     prove,
 )
 from kvstore.cluster.link.resolver import resolve
+from kvstore.cluster.link.span_recorder import Wait
 from kvstore.cluster.link.tls import FIRST_BYTES, Accepted, TlsFailed, TlsLayer, connect
 from kvstore.cluster.membership.topology import Member, Topology, encode_topology
 from kvstore.cluster.protocol.messages import Answer, Lost, Reply, Request, WrongEpoch, has_more
-from kvstore.cluster.tasks import safely
-from kvstore.cluster.tracing.recorder import Wait
+from kvstore.cluster.runtime.tasks import safely
 
 IN_FLIGHT_MAX = 20_000
 """Requests of one peer that wait for an answer; more are refused unsent, for they would only wait longer."""

@@ -16,12 +16,12 @@ from typing import Any, Generic, TypeVar, cast
 
 import msgspec
 
-from kvstore.cluster.clock import Clock
 from kvstore.cluster.link.handshake import Identity, Rejected, encode_greeting
+from kvstore.cluster.link.span_recorder import Recorder
 from kvstore.cluster.link.tls import Tls, TlsLayer
 from kvstore.cluster.membership.topology import Member, Topology, decode_topology, encode_topology
-from kvstore.cluster.protocol.changes import Merge
-from kvstore.cluster.protocol.edits import Edit, Edited
+from kvstore.cluster.model.changes import Merge
+from kvstore.cluster.model.operations import Edit, Edited
 from kvstore.cluster.protocol.intents import Decide, Lock
 from kvstore.cluster.protocol.messages import (
     Accept,
@@ -43,11 +43,11 @@ from kvstore.cluster.protocol.messages import (
     is_harmless,
     may_be_behind,
 )
-from kvstore.cluster.protocol.moving_messages import Fetched
+from kvstore.cluster.protocol.rebalancing_messages import Fetched
 from kvstore.cluster.protocol.snapshot_messages import CutPage
 from kvstore.cluster.replica.replica import SCAN_VALUE_BYTES_MAX
-from kvstore.cluster.tasks import safely
-from kvstore.cluster.tracing.recorder import Recorder
+from kvstore.cluster.runtime.clock import Clock
+from kvstore.cluster.runtime.tasks import safely
 
 FRAME_BYTES_MAX = 64 * 1024 * 1024
 """A longer frame ends the connection. Frames are cut at FRAME_BYTES_SOFT, so only a message of its own is long:

@@ -15,7 +15,7 @@ from contextlib import suppress
 from typing import Any, Protocol, cast
 
 from kvstore.cluster.link.tls_failures import BROKEN_OFF, HTTP_ANSWERS, NO_TLS, Failure, failure_of
-from kvstore.cluster.tasks import settle
+from kvstore.cluster.runtime.tasks import settle
 
 FIRST_BYTES = (b"\x16", b"\x15")
 """Of a handshake, or of the alert that refuses one. Neither a greeting nor HTTP begins so."""

@@ -10,13 +10,13 @@ import structlog
 from msgspec import Raw
 
 from kvstore.cluster.link.connections import LOST_UNSENT, Decided, Dialler, Listener, OnAnswer
+from kvstore.cluster.link.discovery import knock
 from kvstore.cluster.link.frames import Home, encode
 from kvstore.cluster.link.handshake import Identity, Proof, why_turned_away
-from kvstore.cluster.link.knocking import knock
 from kvstore.cluster.membership.failure_detector import HEARTBEAT_INTERVAL_S, FailureDetector
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.protocol.messages import MOVING_PROTOCOL, AcceptMany, Answer, Lost, Request
-from kvstore.cluster.tasks import Tasks, settle
+from kvstore.cluster.runtime.tasks import Tasks, settle
 
 KEPT_BYTES_MAX = 128 * 1024
 """A larger accept round is not kept in memory to save the work of encoding it again."""

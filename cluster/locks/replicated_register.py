@@ -11,15 +11,14 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 
-from kvstore.cluster.coordination.drive import Context
+from kvstore.cluster.coordination.driver import Context
 from kvstore.cluster.coordination.writing.batch import batch_of_one
 from kvstore.cluster.coordination.writing.primary import Primary
-from kvstore.cluster.levels import Level
-from kvstore.cluster.locks.register import Changed, Function, MayBeChanged, NotChanged, RegisterError
 from kvstore.cluster.membership.topology import Topology
-from kvstore.cluster.protocol.changes import Compute, Computed, Put
-from kvstore.cluster.protocol.messages import Outcome
-from kvstore.cluster.requests import (
+from kvstore.cluster.model.changes import Compute, Computed, Put
+from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.model.locks.register import Changed, Function, MayBeChanged, NotChanged, RegisterError
+from kvstore.cluster.model.requests import (
     Condition,
     ConditionKind,
     Conflict,
@@ -32,7 +31,8 @@ from kvstore.cluster.requests import (
     Unknown,
     Written,
 )
-from kvstore.cluster.tasks import settle
+from kvstore.cluster.protocol.messages import Outcome
+from kvstore.cluster.runtime.tasks import settle
 from kvstore.storage.record import Record
 
 CONTENT_TYPE = "application/x-kvstore-register"

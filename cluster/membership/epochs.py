@@ -1,4 +1,4 @@
-"""Which topology follows which. Pure: that only one of them does is for cluster/moving/register.py to see to.
+"""Which topology follows which. Pure: that only one of them does is for cluster/rebalancing/topology_register.py to see to.
 
     begun ──► ADMITTING ──► JOINT ──► STREAMING ──► SWITCHED ──► DONE
                   └───────────┴───────────┴──turned back──► RETURNING ──► ABORTED
@@ -12,10 +12,10 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from msgspec.structs import replace
 
-from kvstore.cluster.levels import majority
-from kvstore.cluster.membership.placement import rearranged
 from kvstore.cluster.membership.steps import Address, Balance, Join, Leave, Replace, Replicas, Step, Zone
 from kvstore.cluster.membership.topology import Former, Member, Move, Phase, Placement, Topology
+from kvstore.cluster.model.consistency import majority
+from kvstore.cluster.model.placement import rearranged
 from kvstore.storage.ballot import SLOTS_MAX
 
 FORCED_EPOCHS = 100

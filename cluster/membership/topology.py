@@ -15,8 +15,8 @@ from zlib import crc32
 
 import msgspec
 
-from kvstore.cluster.levels import majority
-from kvstore.cluster.membership.placement import replica_set
+from kvstore.cluster.model.consistency import majority
+from kvstore.cluster.model.placement import replica_set
 from kvstore.cluster.protocol.quorum import Joint, Votes
 from kvstore.storage.ballot import SLOTS_MAX
 from kvstore.storage.keyspace import partition_of, slices_of

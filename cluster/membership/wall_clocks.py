@@ -16,7 +16,7 @@ from collections.abc import Iterable
 from enum import Enum
 from typing import NamedTuple
 
-from kvstore.cluster.levels import majority
+from kvstore.cluster.model.consistency import majority
 
 SAMPLES_MAX = 8
 """Of one peer: what the heartbeats of the last second and a half said."""

@@ -23,7 +23,7 @@ Three additions to the textbook:
 
 And one about keys that are not here:
 
-4. The floor. Where a key was deleted for good up to a ballot (cluster/repair/floors/) its absence has that ballot as
+4. The floor. Where a key was deleted for good up to a ballot (cluster/repair/tombstone_gc/) its absence has that ballot as
    promise and as origin: what is as old is refused, and a weak write that is as old is superseded. A floor is no
    record: it never wins over one.
 
@@ -127,7 +127,7 @@ class Acceptor:
         return Decision(ReplicaState(promised, kept, NONE if kept else state.floor), Accepted(False), displaced)
 
     def sealed(self, state: ReplicaState, message: Accept, seal: int) -> Decision | None:
-        """The refusal of what is new and at or below a seal (cluster/replica/gates.py); None for all else."""
+        """The refusal of what is new and at or below a seal (cluster/replica/barriers.py); None for all else."""
         if message.record.ballot > seal or message.record.ballot == state.ballot:
             return None
         return Decision(state, self.refusal(ReplicaState(max(state.promised, seal), state.record, state.floor)))

@@ -12,8 +12,8 @@ from __future__ import annotations
 from msgspec import Raw, Struct, msgpack
 from msgspec.structs import replace
 
-from kvstore.cluster.protocol.edits import Edit, Edited, Failed, Ran, run, with_lineage
-from kvstore.cluster.requests import Overloaded
+from kvstore.cluster.model.operations import Edit, Edited, Failed, Ran, run, with_lineage
+from kvstore.cluster.model.requests import Overloaded
 from kvstore.storage.ballot import NONE, unix_ms_of
 from kvstore.storage.record import INTENT_TYPE, Record, is_intent
 

@@ -13,9 +13,9 @@ from typing import Annotated, ClassVar
 
 import msgspec
 
-from kvstore.cluster.locks.lock_state import Wish
-from kvstore.cluster.locks.outcomes import LockBusy, LockGranted, LockLost, LockQueued, LockReleased, WaiterShown
-from kvstore.cluster.requests import Overloaded, Unavailable, Unknown
+from kvstore.cluster.model.locks.outcomes import LockBusy, LockGranted, LockLost, LockQueued, LockReleased, WaiterShown
+from kvstore.cluster.model.locks.state import Wish
+from kvstore.cluster.model.requests import Overloaded, Unavailable, Unknown
 
 LockKey = Annotated[bytes, msgspec.Meta(min_length=1, max_length=1_024)]
 Ended = LockGranted | LockReleased | LockBusy | LockLost | LockQueued | Unavailable | Overloaded | Unknown

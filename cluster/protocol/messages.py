@@ -11,18 +11,18 @@ from typing import Annotated, ClassVar
 
 import msgspec
 
-from kvstore.cluster.protocol.changes import Merge, Put, Settle
-from kvstore.cluster.protocol.edits import Edit, Edited, Unsuitable
+from kvstore.cluster.model.changes import Merge, Put, Settle
+from kvstore.cluster.model.operations import Edit, Edited, Unsuitable
+from kvstore.cluster.model.requests import Conflict, Overloaded, Unavailable, Unknown, Written
 from kvstore.cluster.protocol.intents import TransactionStep
 from kvstore.cluster.protocol.lock_messages import LockReply, LockRequest
-from kvstore.cluster.protocol.moving_messages import MovingReply, MovingRequest
 from kvstore.cluster.protocol.prepared import Summary
+from kvstore.cluster.protocol.rebalancing_messages import MovingReply, MovingRequest
 from kvstore.cluster.protocol.repair_messages import Inventory, RaisePromise, RepairReply, RepairRequest
 from kvstore.cluster.protocol.snapshot_messages import SnapshotReply, SnapshotRequest
 from kvstore.cluster.protocol.stats_messages import AskStats, Stats
 from kvstore.cluster.protocol.trace_messages import Recount, Recounted
 from kvstore.cluster.protocol.watch_messages import AskExpiring, Expiring, Follow, Notes
-from kvstore.cluster.requests import Conflict, Overloaded, Unavailable, Unknown, Written
 from kvstore.storage.ballot import NONE, Ballot
 from kvstore.storage.engine import ScanEntry
 from kvstore.storage.record import Record
@@ -329,7 +329,7 @@ class UnderEpoch(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=50)
 
 
 class OnTopology(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=51):
-    """A request to the register of the topology (cluster/moving/register.py); its key is the epoch."""
+    """A request to the register of the topology (cluster/rebalancing/topology_register.py); its key is the epoch."""
 
     grant: ClassVar[type] = object
     request: Read | Prepare | Accept

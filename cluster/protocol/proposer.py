@@ -1,7 +1,7 @@
 """The proposer: CASPaxos on one key, as a conversation.
 
 Rystsov, "CASPaxos" (2018), section 2.2. `run()` is a generator: it yields what to ask of the replicas and is sent
-the answers; it never waits, sends or looks at a clock itself (cluster/coordination/drive.py does).
+the answers; it never waits, sends or looks at a clock itself (cluster/coordination/driver.py does).
 
     prepare   a ballot to all; a majority promises and tells its records
     choose    the newest record goes through the change
@@ -45,10 +45,10 @@ from collections.abc import Callable, Generator
 
 import msgspec
 
+from kvstore.cluster.model.changes import OLDEST, Compute, Merge, Put, Settle, is_unconditional_put
+from kvstore.cluster.model.operations import Edit
 from kvstore.cluster.protocol import retries
 from kvstore.cluster.protocol.acceptor import newest
-from kvstore.cluster.protocol.changes import OLDEST, Compute, Merge, Put, Settle, is_unconditional_put
-from kvstore.cluster.protocol.edits import Edit
 from kvstore.cluster.protocol.intents import Lock, TransactionStep
 from kvstore.cluster.protocol.messages import Accept, Accepted, Change, Held, Prepare, Promised, Read, Refused, Reply
 from kvstore.cluster.protocol.prepared import Prepared, PreparedBallots

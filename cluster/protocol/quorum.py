@@ -15,7 +15,7 @@ from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from enum import Enum
 
-from kvstore.cluster.levels import majority
+from kvstore.cluster.model.consistency import majority
 
 Votes = Callable[[Collection[int]], int]
 """For how many of a key's N replicas the nodes in these slots count."""

@@ -1,6 +1,6 @@
 """What replicas say to one another to become equal: comparing, purging, recovering. Part of messages.py.
 
-A partition is numbered 0..P-1, a leaf 0..P*LEAVES-1 (cluster/repair/hash_trees.py). Sums and digests are 64 bits,
+A partition is numbered 0..P-1, a leaf 0..P*LEAVES-1 (cluster/replica/hash_trees.py). Sums and digests are 64 bits,
 big-endian where many stand in one string of bytes.
 """
 

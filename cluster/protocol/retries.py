@@ -20,10 +20,10 @@ from enum import Enum
 from msgspec import msgpack
 from msgspec.structs import replace
 
-from kvstore.cluster.protocol.changes import Put
-from kvstore.cluster.protocol.edits import Edit, Edited, Unsuitable
+from kvstore.cluster.model.changes import Put
+from kvstore.cluster.model.operations import Edit, Edited, Unsuitable
+from kvstore.cluster.model.requests import ConditionKind, Conflict, Unknown, Written
 from kvstore.cluster.protocol.quorum import Votes
-from kvstore.cluster.requests import ConditionKind, Conflict, Unknown, Written
 from kvstore.storage.ballot import NONE, unix_ms_of
 from kvstore.storage.record import Record
 from kvstore.storage.request_log import LoggedRequest, RequestId, RequestLog

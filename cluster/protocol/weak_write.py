@@ -23,12 +23,12 @@ from typing import cast
 
 import msgspec
 
-from kvstore.cluster.protocol.changes import Merge
+from kvstore.cluster.model.changes import Merge
+from kvstore.cluster.model.requests import Unknown, Written
+from kvstore.cluster.protocol.extra_replication import Spread
 from kvstore.cluster.protocol.messages import Accept, Accepted, Answer, Lost, Outcome, Refused, Settled
 from kvstore.cluster.protocol.quorum import Votes
-from kvstore.cluster.protocol.spread import Spread
 from kvstore.cluster.protocol.steps import Answers, Ask, Pause, Propose, Step
-from kvstore.cluster.requests import Unknown, Written
 from kvstore.storage.ballot import BALLOT_MAX, NONE
 from kvstore.storage.record import Record
 

@@ -14,7 +14,7 @@ import structlog
 
 from kvstore.cluster.protocol.messages import ReplicaRequest, Respond, Unfit
 from kvstore.cluster.replica.states import States
-from kvstore.cluster.tasks import Tasks, safely, settle
+from kvstore.cluster.runtime.tasks import Tasks, safely, settle
 from kvstore.storage.engine import Damaged, Engine, StorageError
 from kvstore.storage.record import ReplicaState
 

@@ -13,9 +13,9 @@ from functools import partial
 
 import structlog
 
-from kvstore.cluster.ballot_clock import BallotClock
-from kvstore.cluster.membership.fitness import Fitness
+from kvstore.cluster.membership.health import Fitness
 from kvstore.cluster.protocol.acceptor import Acceptor, Decision
+from kvstore.cluster.protocol.disk_full import needs_room
 from kvstore.cluster.protocol.messages import (
     UNSEEN,
     Accept,
@@ -38,16 +38,16 @@ from kvstore.cluster.protocol.messages import (
 )
 from kvstore.cluster.protocol.prepared import summary_of
 from kvstore.cluster.protocol.proposer import is_plain_promise
-from kvstore.cluster.protocol.room import needs_room
-from kvstore.cluster.repair.hash_trees import HashTrees
-from kvstore.cluster.replica.gates import Gates
+from kvstore.cluster.replica.barriers import Gates
+from kvstore.cluster.replica.hash_trees import HashTrees
 from kvstore.cluster.replica.loading import Loading
-from kvstore.cluster.replica.marks import PartitionMarks
+from kvstore.cluster.replica.partition_operations import WholePartitions
 from kvstore.cluster.replica.record_cache import Entry
-from kvstore.cluster.replica.relearning import Relearning
+from kvstore.cluster.replica.state_restorer import Relearning
 from kvstore.cluster.replica.states import Changed, States
-from kvstore.cluster.replica.whole_partitions import WholePartitions
-from kvstore.cluster.tasks import Tasks
+from kvstore.cluster.replica.watermarks import PartitionMarks
+from kvstore.cluster.runtime.ballot_clock import BallotClock
+from kvstore.cluster.runtime.tasks import Tasks
 from kvstore.storage.ballot import NONE
 from kvstore.storage.engine import Engine, StorageError
 from kvstore.storage.group_commit import GroupCommit

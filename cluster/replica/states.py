@@ -9,9 +9,9 @@ from collections.abc import Callable
 from functools import partial
 
 from kvstore.cluster.protocol.acceptor import Decision
-from kvstore.cluster.repair.hash_trees import HashTrees, digest_of_record
-from kvstore.cluster.replica.marks import PartitionMarks
+from kvstore.cluster.replica.hash_trees import HashTrees, digest_of_record
 from kvstore.cluster.replica.record_cache import Entry, RecordCache
+from kvstore.cluster.replica.watermarks import PartitionMarks
 from kvstore.storage.group_commit import GroupCommit
 from kvstore.storage.keyspace import hash_of
 from kvstore.storage.record import Record, ReplicaState

@@ -9,8 +9,8 @@ from __future__ import annotations
 
 import structlog
 
-from kvstore.cluster.repair.parts import Parts
-from kvstore.cluster.snapshots.entries import Mark
+from kvstore.cluster.coordination.services import Parts
+from kvstore.cluster.protocol.snapshot_entries import Mark
 
 RESTORE_STATE = "restore_state"
 """The fact that stores RestoreStatus.state as a decimal number."""

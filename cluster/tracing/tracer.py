@@ -12,14 +12,14 @@ from math import inf
 
 from msgspec.structs import replace
 
-from kvstore.cluster.coordination.drive import Context
+from kvstore.cluster.coordination.driver import Context
+from kvstore.cluster.link.span_recorder import COMMIT, FORWARD, HERE, LONG_S, STALL, Keys, Recorder, Wait
 from kvstore.cluster.link.transport import ask
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.protocol.messages import INSPECTING_PROTOCOL, Respond
 from kvstore.cluster.protocol.trace_messages import BUDGET_S, Cause, Recount, Recounted, Span
-from kvstore.cluster.tasks import until
-from kvstore.cluster.tracing.blame import critical_path, cut, moved
-from kvstore.cluster.tracing.recorder import COMMIT, FORWARD, HERE, LONG_S, STALL, Keys, Recorder, Wait
+from kvstore.cluster.runtime.tasks import until
+from kvstore.cluster.tracing.attribution import critical_path, cut, moved
 
 ASIDE_S = 1.0
 """How long a node that was not waited for has to tell its part."""

@@ -11,10 +11,10 @@ import asyncio
 from collections.abc import Mapping
 
 from kvstore.cluster.coordination.reading.digest_reads import DigestReads
+from kvstore.cluster.coordination.services import Parts
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.protocol.messages import Settled
-from kvstore.cluster.repair.parts import Parts
-from kvstore.cluster.tasks import settle
+from kvstore.cluster.runtime.tasks import settle
 from kvstore.storage.record import Record
 
 

@@ -7,9 +7,9 @@ from hashlib import blake2b
 
 from msgspec import Struct
 
-from kvstore.cluster.protocol.edits import Edit, Failed, Set
+from kvstore.cluster.model.operations import Edit, Failed, Set
+from kvstore.cluster.model.requests import BadFence, NoRoom, Overloaded, Unavailable, Unknown
 from kvstore.cluster.protocol.intents import DECISIONS, Applied, Verdict
-from kvstore.cluster.requests import BadFence, NoRoom, Overloaded, Unavailable, Unknown
 from kvstore.storage.keyspace import partition_of, with_suffix_in
 
 

@@ -24,7 +24,8 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 
 from msgspec.structs import replace
 
-from kvstore.cluster.protocol.edits import Edit, Edited, Failed, Ran, Unsuitable, run
+from kvstore.cluster.model.operations import Edit, Edited, Failed, Ran, Unsuitable, run
+from kvstore.cluster.model.requests import Conflict, Overloaded, Unavailable, Unknown
 from kvstore.cluster.protocol.intents import (
     BUSY,
     Applied,
@@ -39,7 +40,6 @@ from kvstore.cluster.protocol.intents import (
     intent_of,
 )
 from kvstore.cluster.protocol.messages import Outcome, Settled
-from kvstore.cluster.requests import Conflict, Overloaded, Unavailable, Unknown
 from kvstore.cluster.transactions.outcomes import Ended, NameReused, TransactionRequest
 from kvstore.storage.ballot import NONE
 from kvstore.storage.record import is_intent

@@ -11,11 +11,11 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
+from kvstore.cluster.coordination.services import Parts
 from kvstore.cluster.membership.topology import Phase
-from kvstore.cluster.protocol.changes import OLDEST
+from kvstore.cluster.model.changes import OLDEST
 from kvstore.cluster.protocol.messages import Reply, Unfit
 from kvstore.cluster.protocol.watch_messages import Follow, Note, Notes
-from kvstore.cluster.repair.parts import Parts
 from kvstore.cluster.watching.events import rank_of
 from kvstore.storage.record import INTENT_TYPE, Record, ReplicaState, is_intent
 

@@ -10,8 +10,8 @@ import re
 from collections.abc import Collection, Sequence
 from typing import Literal, NamedTuple, Protocol
 
-from kvstore.cluster.levels import majority
 from kvstore.cluster.membership.topology import Topology
+from kvstore.cluster.model.consistency import majority
 from kvstore.cluster.protocol.intents import locks_absent_key
 from kvstore.cluster.protocol.watch_messages import Note
 from kvstore.storage.record import INTENT_TYPE, Record

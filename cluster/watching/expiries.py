@@ -9,13 +9,13 @@ import asyncio
 import heapq
 from collections.abc import Iterable, Sequence
 
+from kvstore.cluster.coordination.services import Parts
 from kvstore.cluster.protocol.messages import Reply, Unfit
 from kvstore.cluster.protocol.watch_messages import AskExpiring, Expiring
-from kvstore.cluster.repair.parts import Parts
-from kvstore.cluster.tasks import Tasks
-from kvstore.cluster.watching.asking import READS_AT_ONCE, RETRY_S, Asking
-from kvstore.cluster.watching.audience import Audience, few
+from kvstore.cluster.runtime.tasks import Tasks
 from kvstore.cluster.watching.events import Blind, are_witnesses
+from kvstore.cluster.watching.peer_requests import READS_AT_ONCE, RETRY_S, Asking
+from kvstore.cluster.watching.subscriber_index import Audience, few
 from kvstore.storage.engine import StorageError
 
 AHEAD_S = 60

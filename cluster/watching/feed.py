@@ -13,12 +13,12 @@ from collections import OrderedDict, defaultdict
 from msgspec.structs import replace
 
 from kvstore.cluster.protocol.watch_messages import Note
-from kvstore.cluster.tasks import Tasks, until
-from kvstore.cluster.watching.asking import BLIND_S, READS_AT_ONCE, Asking
-from kvstore.cluster.watching.audience import Audience, few
+from kvstore.cluster.runtime.tasks import Tasks, until
 from kvstore.cluster.watching.events import Blind, Cursor, Event, kind_of, purged, rank_of
 from kvstore.cluster.watching.expiries import AHEAD_S, Expiries
-from kvstore.cluster.watching.following import Following
+from kvstore.cluster.watching.log_tailer import Following
+from kvstore.cluster.watching.peer_requests import BLIND_S, READS_AT_ONCE, Asking
+from kvstore.cluster.watching.subscriber_index import Audience, few
 from kvstore.storage.record import Record, is_intent
 
 TICK_S = 0.05

@@ -16,8 +16,8 @@ import structlog
 
 from kvstore.access import tokens
 from kvstore.access.rights import ALL, Rights
-from kvstore.cluster.locks.register import NotChanged, Register
-from kvstore.cluster.tasks import settle
+from kvstore.cluster.model.locks.register import NotChanged, Register
+from kvstore.cluster.runtime.tasks import settle
 from kvstore.settings.files import read_token
 
 TRUSTED_S = 4.0

@@ -13,7 +13,7 @@ from hashlib import sha256
 import msgspec
 
 from kvstore.access.rights import Grant
-from kvstore.cluster.locks.register import Register
+from kvstore.cluster.model.locks.register import Register
 from kvstore.errors import Exists, TooLarge
 
 TABLE_BYTES_MAX = 512 << 10

@@ -15,7 +15,7 @@ from operator import attrgetter
 from pathlib import Path
 
 from kvstore.backup.file import PARTIAL, SUFFIX, Backup, BackupError
-from kvstore.cluster.snapshots.entries import Entry
+from kvstore.cluster.protocol.snapshot_entries import Entry
 
 LENGTH_MAX = 100
 """All files of a chain are read side by side."""

@@ -20,8 +20,8 @@ from tempfile import mkstemp
 from msgspec import DecodeError, Struct, msgpack
 
 from kvstore.backup import file_locks
-from kvstore.cluster.locks import lock_state
-from kvstore.cluster.snapshots.entries import RESTORE_KEY, Entry, Mark
+from kvstore.cluster.model.locks import state
+from kvstore.cluster.protocol.snapshot_entries import RESTORE_KEY, Entry, Mark
 from kvstore.storage.names import sync_path
 from kvstore.systems import IS_POSIX
 
@@ -30,7 +30,7 @@ MAGIC = KIND + b"1\n"
 SUFFIX, PARTIAL = ".kvbackup", ".partial"
 FRAME_BYTES, FRAME_BYTES_MAX, ENTRY_BYTES = 1 << 20, 64 << 20, 64
 """A frame ends with the entry that makes it larger than the first; each counts for the last beside key and value."""
-_LOCKS = lock_state.lock_key("")
+_LOCKS = state.lock_key("")
 
 OnProgress = Callable[[float], None]
 """Is told the share that is done, 0 to 1."""
@@ -78,7 +78,7 @@ class Tail(Struct, tag="tail"):
             self.keys += 1
             self.value_bytes = max(self.value_bytes, len(entry.value or b""))
         elif entry.key.startswith(_LOCKS):
-            self.fence = max(self.fence, lock_state.decode(entry.value).fence)
+            self.fence = max(self.fence, state.decode(entry.value).fence)
         elif entry.key == RESTORE_KEY:
             self.fence = max(self.fence, Mark.decode(entry.value).fence)
         else:

@@ -15,10 +15,10 @@ from kvstore.backup.pages import Page, Settling
 from kvstore.client.over_http.answers import read
 from kvstore.client.over_http.nodes import Nodes, Request
 from kvstore.client.over_http.older_nodes import ask_past_older
-from kvstore.cluster.snapshots.entries import Entry
-from kvstore.cluster.snapshots.restoring import ENTRIES_MAX, Part
-from kvstore.cluster.snapshots.snapshots import Snapshot
-from kvstore.cluster.workers import work_on_all
+from kvstore.cluster.protocol.snapshot_entries import Entry
+from kvstore.cluster.runtime.workers import work_on_all
+from kvstore.cluster.snapshots.restore import ENTRIES_MAX, Part
+from kvstore.cluster.snapshots.service import Snapshot
 from kvstore.errors import KvstoreError
 from kvstore.paths import ACCEPT_PARTIAL, RESTORE, SNAPSHOTS
 

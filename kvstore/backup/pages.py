@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator
 from msgspec import Struct
 
 from kvstore.cluster.protocol.intents import DECISIONS, Verdict, decision_of, intent_of
-from kvstore.cluster.snapshots.entries import Entry
+from kvstore.cluster.protocol.snapshot_entries import Entry
 from kvstore.storage.record import INTENT_TYPE
 
 

@@ -2,7 +2,7 @@
 
 A holder counts its lease from before it sent the request that obtained or renewed it, by its own monotonic clock.
 Whoever may take the lock over counts from after it saw the grant. So the holder's count ends first, whatever the wall
-clocks say and however long messages take: see cluster/locks/lease_watch.py. The holder cannot detect a machine that
+clocks say and however long messages take: see cluster/model/locks/lease_tracker.py. The holder cannot detect a machine that
 sleeps with its clock stopped, or a pause between checking the clock and acting. The fence protects against those.
 """
 

@@ -1,6 +1,6 @@
 """What calls mean where no node carries them out: in a file, and on an engine. Pure.
 
-What is asked is checked as a node checks it; what it does to a record is the cluster's own cluster/protocol/edits.py.
+What is asked is checked as a node checks it; what it does to a record is the cluster's own cluster/model/operations.py.
 """
 
 from __future__ import annotations
@@ -16,13 +16,13 @@ from msgspec.structs import replace
 from kvstore import checks, limits, size_limits
 from kvstore.client import values
 from kvstore.client.arguments import bytes_of
-from kvstore.cluster.levels import Level
-from kvstore.cluster.locks import vote
-from kvstore.cluster.locks.lock_state import LockState
-from kvstore.cluster.protocol import edits
-from kvstore.cluster.protocol.changes import OLDEST, highest_seen
+from kvstore.cluster.model import operations as edits
+from kvstore.cluster.model.changes import OLDEST, highest_seen
+from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.model.locks import vote
+from kvstore.cluster.model.locks.state import LockState
+from kvstore.cluster.model.requests import ALWAYS, BadFence, Condition, ConditionKind, Conflict, Fence
 from kvstore.cluster.protocol.messages import KEY_BYTES_MAX
-from kvstore.cluster.requests import ALWAYS, BadFence, Condition, ConditionKind, Conflict, Fence
 from kvstore.errors import KIND_OF_CODE, KvstoreError, NotApplied
 from kvstore.storage.ballot import NONE, parse_version, version_text
 from kvstore.storage.record import Record

@@ -12,8 +12,8 @@ from time import monotonic
 from kvstore import checks
 from kvstore.backup.chain import entries_of
 from kvstore.backup.file import FRAME_BYTES, Backup, Head, Writer, all_but, size_of
-from kvstore.cluster.clock import SystemClock
-from kvstore.cluster.snapshots.entries import Entry
+from kvstore.cluster.protocol.snapshot_entries import Entry
+from kvstore.cluster.runtime.clock import SystemClock
 from kvstore.copying.pairs import Item, Pages
 from kvstore.copying.report import Report
 from kvstore.copying.side import Side

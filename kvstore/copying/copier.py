@@ -7,8 +7,8 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import suppress
 from typing import Protocol
 
-from kvstore.cluster.tasks import Tasks
-from kvstore.cluster.workers import work_on_all
+from kvstore.cluster.runtime.tasks import Tasks
+from kvstore.cluster.runtime.workers import work_on_all
 from kvstore.copying.ledger import Ledger
 from kvstore.copying.pairs import Pages, Pair, side_by_side
 from kvstore.copying.report import Differences, Report

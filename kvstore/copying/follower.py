@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from math import inf
 from time import monotonic
 
-from kvstore.cluster.workers import work_on_all
+from kvstore.cluster.runtime.workers import work_on_all
 from kvstore.copying.changed import Changed
 from kvstore.copying.copier import BATCHES_AT_ONCE, Copier
 from kvstore.copying.pairs import CHUNK_BYTES, Pair

@@ -1,7 +1,7 @@
 """Keys and values of a file: what each operation means, and what becomes of it within one transaction.
 
 What is asked is checked as a node checks it. What a write does to a record is decided by the cluster's own function
-(cluster/protocol/changes.py), so that conditions and fences mean the same here and there.
+(cluster/model/changes.py), so that conditions and fences mean the same here and there.
 
 Expiry is settled: whoever finds a value expired deletes it before it is said to be gone, so that a clock that is set
 back does not bring it back.
@@ -18,14 +18,10 @@ from kvstore import checks, errors, limits
 from kvstore.client import plans, values
 from kvstore.client.arguments import bytes_of
 from kvstore.client.store import Results, Terms
-from kvstore.cluster.levels import Level
-from kvstore.cluster.locks.lock_state import LockState, decode, lock_key
-from kvstore.cluster.protocol.changes import OLDEST, Put, Settle
-from kvstore.cluster.requests import (
-    Fence,
-    ReadRequest,
-    WriteRequest,
-)
+from kvstore.cluster.model.changes import OLDEST, Put, Settle
+from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.model.locks.state import LockState, decode, lock_key
+from kvstore.cluster.model.requests import Fence, ReadRequest, WriteRequest
 from kvstore.errors import KvstoreError, TooLarge
 from kvstore.storage.ballot import unix_ms_of, version_text
 from kvstore.storage.engine import CommitFailed, DiskFull, StorageError

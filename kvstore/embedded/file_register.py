@@ -27,12 +27,12 @@ from pathlib import Path
 
 import msgspec
 
-from kvstore.cluster.clock import Clock
-from kvstore.cluster.locks.lease_watch import LeaseWatch
-from kvstore.cluster.locks.lock import Lock
-from kvstore.cluster.locks.lock_state import Grant, Identity, LockState, Wish, acquired
-from kvstore.cluster.locks.lock_state import decode as state_of
-from kvstore.cluster.locks.register import Changed, Function, MayBeChanged, NotChanged
+from kvstore.cluster.model.locks.lease_tracker import LeaseWatch
+from kvstore.cluster.model.locks.lock import Lock
+from kvstore.cluster.model.locks.register import Changed, Function, MayBeChanged, NotChanged
+from kvstore.cluster.model.locks.state import Grant, Identity, LockState, Wish, acquired
+from kvstore.cluster.model.locks.state import decode as state_of
+from kvstore.cluster.runtime.clock import Clock
 from kvstore.embedded.attempts import Attempts
 from kvstore.embedded.boot_id import boot_id
 from kvstore.storage.engine import CommitFailed, StorageError
@@ -167,7 +167,7 @@ class LeaseTimes(LeaseWatch):
 
 
 class FileRegister:
-    """A Register (cluster/locks/register.py)."""
+    """A Register (cluster/model/locks/register.py)."""
 
     def __init__(self, key: bytes, attempts: Attempts, clock: Clock) -> None:
         self.key = key

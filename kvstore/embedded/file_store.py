@@ -19,14 +19,14 @@ from kvstore.client import plans, values
 from kvstore.client.events import News
 from kvstore.client.store import TIMEOUT_S, Part, Results, Terms
 from kvstore.client.wanted import Wanted, note_in_session
-from kvstore.cluster.clock import Clock, SystemClock
-from kvstore.cluster.locks import lock_state
-from kvstore.cluster.locks.lock import Lock
-from kvstore.cluster.locks.lock_state import LockState, Wish, lock_key, name_of_lock, token_digest
-from kvstore.cluster.locks.register import MayBeChanged, RegisterError
-from kvstore.cluster.locks.vote import Vote, vote_key
+from kvstore.cluster.model.locks import state as lock_state
+from kvstore.cluster.model.locks.lock import Lock
+from kvstore.cluster.model.locks.register import MayBeChanged, RegisterError
+from kvstore.cluster.model.locks.state import LockState, Wish, lock_key, name_of_lock, token_digest
+from kvstore.cluster.model.locks.vote import Vote, vote_key
+from kvstore.cluster.model.requests import WriteRequest
 from kvstore.cluster.protocol.messages import KEY_BYTES_MAX
-from kvstore.cluster.requests import WriteRequest
+from kvstore.cluster.runtime.clock import Clock, SystemClock
 from kvstore.embedded import entries, repeats, watching
 from kvstore.embedded.attempts import Attempts
 from kvstore.embedded.entries import Expired, storage_error

@@ -15,9 +15,9 @@ from typing import Any
 import msgspec
 
 from kvstore.client import plans
-from kvstore.cluster.levels import Level
+from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.protocol.disk_full import REGISTER
 from kvstore.cluster.protocol.intents import VERDICT_KEPT_MS
-from kvstore.cluster.protocol.room import REGISTER
 from kvstore.embedded.entries import SWEEP_MAX, Step
 from kvstore.errors import KvstoreError
 from kvstore.idempotency import legacy

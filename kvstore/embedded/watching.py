@@ -10,7 +10,7 @@ from functools import partial
 from typing import Any
 
 from kvstore.client.events import Event, News
-from kvstore.cluster.clock import Clock
+from kvstore.cluster.runtime.clock import Clock
 from kvstore.embedded import entries
 from kvstore.errors import ReadTimedOut
 from kvstore.storage.ballot import version_text

@@ -8,8 +8,8 @@ from copy import copy
 
 from kvstore.client.plans import Planned
 from kvstore.client.store import Results
-from kvstore.cluster.levels import Level
-from kvstore.cluster.protocol.edits import Set
+from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.model.operations import Set
 from kvstore.engines.calls import Call, each
 from kvstore.engines.leases import Leases
 from kvstore.engines.marks import Mark

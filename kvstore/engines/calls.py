@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import Any, TypeVar
 
 from kvstore.client.values import Receipt
-from kvstore.cluster.levels import Level
+from kvstore.cluster.model.consistency import Level
 from kvstore.engines.engine import Cell, Engine, Write
 from kvstore.engines.layout_version import LayoutVersion
 from kvstore.engines.server_clock import wall_ms

@@ -1,4 +1,4 @@
-"""Locks on an engine: the cluster's own state of a lock (cluster/locks/lock_state.py), with the engine's leases.
+"""Locks on an engine: the cluster's own state of a lock (cluster/model/locks/state.py), with the engine's leases.
 
 Whoever holds a lock or waits for it has a place: a key beside the state, bound to a lease. A grant whose place is gone
 is over. Places without a grant are the line, in the order of their revisions, and only the first may take the lock.
@@ -16,7 +16,7 @@ from itertools import groupby, takewhile
 import msgspec
 
 from kvstore.client.values import Holder, LockInfo
-from kvstore.cluster.locks.lock_state import Grant, LockState, Wish, acquired
+from kvstore.cluster.model.locks.state import Grant, LockState, Wish, acquired
 from kvstore.engines import layout
 from kvstore.engines.calls import PASSING, PAUSE_S_MAX, Call, each
 from kvstore.engines.engine import Cell, Write

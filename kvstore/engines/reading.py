@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 
 from kvstore.client.values import Entry, Page
-from kvstore.cluster.levels import Level
+from kvstore.cluster.model.consistency import Level
 from kvstore.engines import expiry, layout, server_clock
 from kvstore.engines.calls import Call, each
 from kvstore.engines.engine import Cell, Engine, Found

@@ -9,7 +9,7 @@ from __future__ import annotations
 from email.utils import mktime_tz, parsedate_tz
 from functools import lru_cache
 
-from kvstore.cluster.clock import SystemClock
+from kvstore.cluster.runtime.clock import SystemClock
 
 wall_ms = SystemClock().wall_ms
 

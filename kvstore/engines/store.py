@@ -20,10 +20,10 @@ from kvstore.client.events import News
 from kvstore.client.plans import Planned
 from kvstore.client.store import Part, Results, Terms
 from kvstore.client.wanted import Wanted, note_in_session
-from kvstore.cluster.levels import Level
-from kvstore.cluster.locks import vote
-from kvstore.cluster.locks.lock_state import Wish, token_digest
-from kvstore.cluster.protocol import edits
+from kvstore.cluster.model import operations as edits
+from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.model.locks import vote
+from kvstore.cluster.model.locks.state import Wish, token_digest
 from kvstore.engines import layout, locks, watching
 from kvstore.engines.address import engine_at
 from kvstore.engines.batches import Batch

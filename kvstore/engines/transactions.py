@@ -14,10 +14,10 @@ from msgspec.structs import replace
 from kvstore.client import plans
 from kvstore.client.plans import Planned
 from kvstore.client.values import Value, Written
-from kvstore.cluster.levels import Level
-from kvstore.cluster.locks.lock_state import LockState
-from kvstore.cluster.protocol.edits import Edit, Set
-from kvstore.cluster.requests import ALWAYS, ConditionKind
+from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.model.locks.state import LockState
+from kvstore.cluster.model.operations import Edit, Set
+from kvstore.cluster.model.requests import ALWAYS, ConditionKind
 from kvstore.engines import expiry, layout
 from kvstore.engines.calls import Call
 from kvstore.engines.engine import Cell, Write

@@ -16,8 +16,8 @@ from aiohttp import hdrs
 from kvstore.access.keyring import ROOT, Caller, Keyring
 from kvstore.access.rights import Grant, Right, Span
 from kvstore.access.tokens import SECRET
-from kvstore.cluster.levels import Level
-from kvstore.cluster.requests import Fence
+from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.model.requests import Fence
 from kvstore.config import NodeConfig
 from kvstore.http.answers import Problem
 from kvstore.http.conditions import KV_FENCE, fence_of

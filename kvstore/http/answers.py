@@ -21,7 +21,7 @@ from aiohttp import ClientConnectionResetError, HttpVersion11
 from aiohttp.web import BaseRequest
 from multidict import CIMultiDictProxy
 
-from kvstore.cluster import requests
+from kvstore.cluster.model import requests
 from kvstore.errors import KvstoreError, Outcome
 from kvstore.http.backend import ClusterView
 from kvstore.idempotency.fingerprints import VERSION

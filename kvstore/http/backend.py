@@ -1,7 +1,7 @@
 """What the HTTP layer needs of the node: written by its consumer, so that the two meet in this file alone.
 
 The node (kvstore/node/) brings both; the tests bring a small honest stand-in. Nothing here knows HTTP. Locks and votes
-are asked of cluster/locks/locks.py directly.
+are asked of cluster/locks/service.py directly.
 """
 
 from __future__ import annotations
@@ -13,19 +13,19 @@ from typing import Any, Literal, Protocol, TypeVar
 
 import msgspec
 
-from kvstore.cluster.coordination.reading.copies import Copies
+from kvstore.cluster.coordination.reading.replica_inspector import Copies
 from kvstore.cluster.coordination.reading.sizes import Entries
-from kvstore.cluster.locks.register import Register
 from kvstore.cluster.membership.topology import Topology
-from kvstore.cluster.moving.admin import Admin
+from kvstore.cluster.model.locks.register import Register
+from kvstore.cluster.model.requests import ListOutcome, ListRequest, ReadRequest, WriteOutcomes, WriteRequest
 from kvstore.cluster.protocol.repair_messages import PartitionRepaired
-from kvstore.cluster.requests import ListOutcome, ListRequest, ReadRequest, WriteOutcomes, WriteRequest
-from kvstore.cluster.snapshots.restoring import Restoring
-from kvstore.cluster.snapshots.snapshots import Snapshots
-from kvstore.cluster.tasks import settle
+from kvstore.cluster.rebalancing.admin import Admin
+from kvstore.cluster.runtime.tasks import settle
+from kvstore.cluster.snapshots.restore import Restoring
+from kvstore.cluster.snapshots.service import Snapshots
 from kvstore.cluster.transactions.outcomes import TransactionOutcome, TransactionRequest
 from kvstore.cluster.watching.events import Watcher
-from kvstore.cluster.watching.watches import Watch
+from kvstore.cluster.watching.service import Watch
 from kvstore.stats.report import Report
 
 MemberState = Literal["self", "alive", "suspect", "down"]

@@ -26,9 +26,8 @@ from kvstore import checks
 from kvstore.access.keyring import Caller
 from kvstore.access.rights import Right
 from kvstore.checks import bad
-from kvstore.cluster.levels import Level
-from kvstore.cluster.protocol.messages import KEY_BYTES_MAX
-from kvstore.cluster.requests import (
+from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.model.requests import (
     ALWAYS,
     Condition,
     Fence,
@@ -39,6 +38,7 @@ from kvstore.cluster.requests import (
     WriteRequest,
     Written,
 )
+from kvstore.cluster.protocol.messages import KEY_BYTES_MAX
 from kvstore.errors import KvstoreError, Outcome
 from kvstore.http import sessions
 from kvstore.http.answers import (

@@ -20,7 +20,7 @@ from msgspec import Raw, Struct
 from multidict import CIMultiDictProxy, istr
 
 from kvstore import checks
-from kvstore.cluster.locks.vote import VALUE_BYTES_MAX, Proposal
+from kvstore.cluster.model.locks.vote import VALUE_BYTES_MAX, Proposal
 from kvstore.http.answers import CONTINUE, Problem, overloaded
 from kvstore.http.json_outline import outline_of
 from kvstore.http.parameters import duration_ms

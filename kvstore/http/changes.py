@@ -1,6 +1,6 @@
 """Changes of the members, below /v1/cluster: staged, looked at, committed, turned back. See docs/change-a-cluster.md.
 
-Only the form of what is asked is judged here; whether it makes sense for the cluster is cluster/moving/'s to say.
+Only the form of what is asked is judged here; whether it makes sense for the cluster is cluster/rebalancing/'s to say.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from msgspec import UNSET, Struct, UnsetType
 from kvstore.addresses import parse_address, parse_name
 from kvstore.checks import bad
 from kvstore.cluster.membership import steps
-from kvstore.cluster.moving.outcomes import ChangeRefused, ChangeUnavailable, ChangeUnknown
+from kvstore.cluster.rebalancing.outcomes import ChangeRefused, ChangeUnavailable, ChangeUnknown
 from kvstore.http.answers import Answer, Problem, json_answer
 from kvstore.http.bodies import decode_strictly, require_json
 from kvstore.http.dispatch import Visit

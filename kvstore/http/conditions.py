@@ -19,8 +19,8 @@ from multidict import CIMultiDictProxy, istr
 
 from kvstore import checks
 from kvstore.checks import bad
-from kvstore.cluster.levels import Level
-from kvstore.cluster.requests import ALWAYS, Condition, ConditionKind, Conflict, Fence, WriteOutcome
+from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.model.requests import ALWAYS, Condition, ConditionKind, Conflict, Fence, WriteOutcome
 from kvstore.errors import BadFence
 from kvstore.http.parameters import percent_decode
 from kvstore.storage.ballot import NONE, parse_version, unix_ms_of

@@ -22,7 +22,7 @@ from typing import Any, cast
 import structlog
 from aiohttp import hdrs, web
 
-from kvstore.cluster.tasks import safely
+from kvstore.cluster.runtime.tasks import safely
 from kvstore.http.answers import Answer, StraightHead
 from kvstore.http.dispatch import Client, Dispatcher
 from kvstore.http.guard import HEADERS_MAX, LINE_BYTES_MAX, reason
@@ -52,7 +52,7 @@ log = structlog.get_logger()
 
 
 class WaitingClient:
-    """The client of one request while that is under way: a Client of cluster/locks/outcomes.py.
+    """The client of one request while that is under way: a Client of cluster/model/locks/outcomes.py.
 
     A connection outlives its requests, so what was registered for one of them goes with it.
     """

@@ -26,11 +26,11 @@ from kvstore.access.attempts import Attempts
 from kvstore.access.audit import AuditLog
 from kvstore.access.keyring import ANYBODY, NOBODY
 from kvstore.access.tokens import without_secrets
-from kvstore.cluster.byte_pool import Reservation
-from kvstore.cluster.locks.locks import ClusterLocks
-from kvstore.cluster.pressure.admission import FEW, Admission
+from kvstore.cluster.admission.controller import FEW, Admission
+from kvstore.cluster.locks.service import ClusterLocks
+from kvstore.cluster.runtime.byte_pool import Reservation
+from kvstore.cluster.runtime.tasks import Tasks, safely
 from kvstore.cluster.snapshots.restore_status import UNFINISHED
-from kvstore.cluster.tasks import Tasks, safely
 from kvstore.errors import KvstoreError
 from kvstore.http import event_source
 from kvstore.http.access import Access, Need, ReadTokensFirst, WrongToken

@@ -16,10 +16,19 @@ from msgspec.structs import replace
 
 from kvstore import checks
 from kvstore.checks import bad
-from kvstore.cluster.levels import Level
-from kvstore.cluster.protocol.edits import Add, Append, Edit, Edited, Failed, Get, Set, Touch, fits_request_log
+from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.model.operations import Add, Append, Edit, Edited, Failed, Get, Set, Touch, fits_request_log
+from kvstore.cluster.model.requests import (
+    BadFence,
+    Condition,
+    Conflict,
+    Found,
+    NoRoom,
+    ReadRequest,
+    Unavailable,
+    Unknown,
+)
 from kvstore.cluster.protocol.retries import KEPT_MS
-from kvstore.cluster.requests import BadFence, Condition, Conflict, Found, NoRoom, ReadRequest, Unavailable, Unknown
 from kvstore.cluster.transactions.outcomes import (
     Ended,
     NameReused,

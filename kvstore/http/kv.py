@@ -9,10 +9,9 @@ import msgspec
 from msgspec.structs import replace
 
 from kvstore.access.rights import Right
-from kvstore.cluster.levels import Level
-from kvstore.cluster.protocol.edits import Set
-from kvstore.cluster.replica.replica import SCAN_VALUE_BYTES_MAX
-from kvstore.cluster.requests import (
+from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.model.operations import Set
+from kvstore.cluster.model.requests import (
     Condition,
     Conflict,
     Fence,
@@ -27,6 +26,7 @@ from kvstore.cluster.requests import (
     WriteRequest,
     Written,
 )
+from kvstore.cluster.replica.replica import SCAN_VALUE_BYTES_MAX
 from kvstore.http import edits, repeats, sessions
 from kvstore.http.access import Page, page_within
 from kvstore.http.answers import (

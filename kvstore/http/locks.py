@@ -16,9 +16,9 @@ from msgspec import Raw
 
 from kvstore.access.rights import Right
 from kvstore.checks import bad
-from kvstore.cluster.locks import outcomes
-from kvstore.cluster.locks.lock_state import Wish, token_digest
-from kvstore.cluster.locks.vote import Decision, Voted
+from kvstore.cluster.model.locks import outcomes
+from kvstore.cluster.model.locks.state import Wish, token_digest
+from kvstore.cluster.model.locks.vote import Decision, Voted
 from kvstore.durations import duration_text
 from kvstore.errors import KvstoreError
 from kvstore.http import bodies

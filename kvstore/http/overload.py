@@ -3,7 +3,7 @@
 What is bounded: connections (`connections_max`; idle ones make room), requests under way (`requests_in_flight_max`),
 and the bytes of their bodies (`body_bytes_in_flight_max`). Below that, of each kind of request as many are let in as
 wait no longer than a fifth of a second, or a second where each is long by itself. That is told from how long those
-before them took: cluster/pressure/admission.py. Who waits for a lock is under way for minutes, does nothing, and is
+before them took: cluster/admission/controller.py. Who waits for a lock is under way for minutes, does nothing, and is
 counted apart.
 
 Who is refused, in this order: nobody who watches the node, keeps a lock or gives one back; who finds too many under
@@ -28,8 +28,8 @@ from contextlib import contextmanager
 from enum import Enum, auto
 from functools import lru_cache
 
-from kvstore.cluster.levels import Level
-from kvstore.cluster.pressure.admission import Admission
+from kvstore.cluster.admission.controller import Admission
+from kvstore.cluster.model.consistency import Level
 from kvstore.http.answers import Answer, Problem, overloaded, render
 from kvstore.http.bodies import Bodies
 from kvstore.http.parameters import Choice

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from kvstore import checks
 from kvstore.checks import bad
-from kvstore.cluster.levels import Level
+from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.protocol.messages import KEY_BYTES_MAX
 from kvstore.errors import BadRequest
 from kvstore.limits import LIST_LIMIT_MAX

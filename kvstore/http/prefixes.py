@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import AsyncIterator
 
 from kvstore.checks import bad
-from kvstore.cluster.byte_pool import in_chunks
+from kvstore.cluster.runtime.byte_pool import in_chunks
 from kvstore.errors import Outcome
 from kvstore.http.answers import Answer, Problem, json_answer, receipt_of_batch
 from kvstore.http.batch import WrittenOperation, reserved_run

@@ -20,7 +20,7 @@ from typing import Any
 import msgspec
 from aiohttp import hdrs
 
-from kvstore.cluster.levels import Level, quorum_size
+from kvstore.cluster.model.consistency import Level, quorum_size
 from kvstore.http.answers import CODES, NOSNIFF, TEXTS, Answer, json_answer
 from kvstore.http.bodies import accepts
 from kvstore.http.dispatch import Service, Visit

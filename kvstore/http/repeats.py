@@ -20,10 +20,10 @@ from msgspec.structs import replace
 
 from kvstore import request_ids
 from kvstore.checks import bad
-from kvstore.cluster import requests
-from kvstore.cluster.levels import Level
+from kvstore.cluster.model import requests
+from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.protocol.disk_full import REGISTER
 from kvstore.cluster.protocol.intents import DECISION_TYPE, VERDICT_KEPT_MS
-from kvstore.cluster.protocol.room import REGISTER
 from kvstore.cluster.transactions.outcomes import Once
 from kvstore.errors import KvstoreError
 from kvstore.http.access import secret_in

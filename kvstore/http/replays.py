@@ -10,8 +10,8 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 
-from kvstore.cluster.levels import Level
-from kvstore.cluster.requests import Found, ReadRequest
+from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.model.requests import Found, ReadRequest
 from kvstore.errors import KvstoreError
 from kvstore.http.answers import Answer, in_doubt
 from kvstore.http.backend import outcome_of

@@ -7,7 +7,7 @@ from hashlib import sha256
 from typing import Any
 
 from kvstore.access.rights import Right
-from kvstore.cluster.coordination.reading.copies import Compared, Copies, Copy
+from kvstore.cluster.coordination.reading.replica_inspector import Compared, Copies, Copy
 from kvstore.http.access import Page, page_within
 from kvstore.http.answers import Answer, Problem, json_answer
 from kvstore.http.dispatch import Visit

@@ -17,10 +17,10 @@ from aiohttp.http_parser import HttpRequestParser, HttpRequestParserPy
 from kvstore.access.audit import AuditLog
 from kvstore.access.keyring import Keyring
 from kvstore.cluster.link.handshake import ask_elsewhere
-from kvstore.cluster.link.tls_gathering import Gathering
-from kvstore.cluster.locks.locks import ClusterLocks
-from kvstore.cluster.protocol.room import TOKENS_KEY
-from kvstore.cluster.tasks import Tasks
+from kvstore.cluster.link.tls_batching import Gathering
+from kvstore.cluster.locks.service import ClusterLocks
+from kvstore.cluster.protocol.disk_full import TOKENS_KEY
+from kvstore.cluster.runtime.tasks import Tasks
 from kvstore.config import Address, NodeConfig
 from kvstore.http.access import Access
 from kvstore.http.backend import Backend, ClusterView

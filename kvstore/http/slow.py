@@ -16,13 +16,13 @@ from typing import TYPE_CHECKING, NamedTuple
 import msgspec
 import structlog
 
-from kvstore.cluster.levels import Level
-from kvstore.cluster.locks.lock_state import lock_key
-from kvstore.cluster.locks.vote import vote_key
+from kvstore.cluster.link.span_recorder import FORWARD, Keys
+from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.model.locks.state import lock_key
+from kvstore.cluster.model.locks.vote import vote_key
+from kvstore.cluster.protocol.snapshot_entries import RESTORE_KEY
 from kvstore.cluster.protocol.trace_messages import Cause, Span
-from kvstore.cluster.snapshots.entries import RESTORE_KEY
-from kvstore.cluster.tracing.blame import moved, node_to_blame, shares_of
-from kvstore.cluster.tracing.recorder import FORWARD, Keys
+from kvstore.cluster.tracing.attribution import moved, node_to_blame, shares_of
 from kvstore.cluster.tracing.tracer import Tracer
 from kvstore.config import ConfigError, NodeConfig
 from kvstore.errors import KvstoreError

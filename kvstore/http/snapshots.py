@@ -12,14 +12,14 @@ from kvstore import checks
 from kvstore.access import tokens
 from kvstore.access.rights import Right
 from kvstore.backup.pages import Page
-from kvstore.cluster.locks.register import NotChanged, RegisterError
+from kvstore.cluster.model.locks.register import NotChanged, RegisterError
+from kvstore.cluster.protocol.disk_full import REGISTER, TOKENS_KEY
 from kvstore.cluster.protocol.intents import DECISIONS, decision_of
 from kvstore.cluster.protocol.messages import KEY_BYTES_MAX
-from kvstore.cluster.protocol.room import REGISTER, TOKENS_KEY
-from kvstore.cluster.snapshots.asking import Refusal, TooFew
-from kvstore.cluster.snapshots.entries import RESTORE_KEY, Entry, Mark
-from kvstore.cluster.snapshots.restoring import LOCKS, STEP_S, VOTES, Part
-from kvstore.cluster.snapshots.snapshots import Gone
+from kvstore.cluster.protocol.snapshot_entries import RESTORE_KEY, Entry, Mark
+from kvstore.cluster.snapshots.broadcast import Refusal, TooFew
+from kvstore.cluster.snapshots.restore import LOCKS, STEP_S, VOTES, Part
+from kvstore.cluster.snapshots.service import Gone
 from kvstore.http.answers import Answer, Problem, json_answer
 from kvstore.http.bodies import decode_json, decode_strictly
 from kvstore.http.dispatch import Visit

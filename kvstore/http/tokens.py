@@ -14,8 +14,8 @@ from kvstore.access.keyring import Caller
 from kvstore.access.rights import Grant, Right
 from kvstore.access.tokens import Token
 from kvstore.checks import bad
-from kvstore.cluster.locks.register import Register, RegisterError
-from kvstore.cluster.protocol.room import TOKENS_KEY
+from kvstore.cluster.model.locks.register import Register, RegisterError
+from kvstore.cluster.protocol.disk_full import TOKENS_KEY
 from kvstore.http.answers import Answer, Failure, Problem, json_answer, problem_of
 from kvstore.http.bodies import decode_strictly
 from kvstore.http.dispatch import Visit

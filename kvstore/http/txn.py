@@ -9,9 +9,9 @@ from msgspec import UNSET, Struct, UnsetType
 from kvstore import checks
 from kvstore.access.rights import Right
 from kvstore.checks import bad
-from kvstore.cluster.levels import Level
-from kvstore.cluster.protocol.edits import Add, Append, Edit, Get, Set, Touch
-from kvstore.cluster.requests import ALWAYS
+from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.model.operations import Add, Append, Edit, Get, Set, Touch
+from kvstore.cluster.model.requests import ALWAYS
 from kvstore.errors import KvstoreError
 from kvstore.http import verdicts
 from kvstore.http.answers import Answer, Problem, json_answer

@@ -17,11 +17,11 @@ from time import monotonic
 from typing import TYPE_CHECKING, cast
 
 from kvstore import limits
-from kvstore.cluster.byte_pool import BytePool, Reservation
 from kvstore.cluster.coordination.reading.sizes import Entries
-from kvstore.cluster.levels import Level
-from kvstore.cluster.protocol.edits import Edit, Failed, Get
-from kvstore.cluster.requests import Found, ReadRequest
+from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.model.operations import Edit, Failed, Get
+from kvstore.cluster.model.requests import Found, ReadRequest
+from kvstore.cluster.runtime.byte_pool import BytePool, Reservation
 from kvstore.cluster.transactions.outcomes import Once
 from kvstore.http.answers import Problem, overloaded
 from kvstore.http.backend import Backend, outcome_of

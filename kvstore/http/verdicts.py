@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from functools import partial
 
-from kvstore.cluster.protocol.edits import Edit
+from kvstore.cluster.model.operations import Edit
 from kvstore.cluster.protocol.intents import Applied, decision_of
 from kvstore.cluster.transactions.outcomes import Ended, NameReused
 from kvstore.http import repeats

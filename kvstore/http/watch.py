@@ -15,7 +15,7 @@ from aiohttp import HttpVersion11
 
 from kvstore.access.rights import Right
 from kvstore.cluster.watching.events import Blind, Event
-from kvstore.cluster.watching.watches import Watch
+from kvstore.cluster.watching.service import Watch
 from kvstore.http.answers import Answer, Problem, overloaded
 from kvstore.http.connection import Connection, waiting_client
 from kvstore.http.dispatch import Visit

@@ -17,8 +17,8 @@ from typing import NamedTuple
 from msgspec import UNSET, msgpack
 
 from kvstore.client import values
-from kvstore.cluster.protocol.edits import Add, Append, Edit, Get, Set, Touch
-from kvstore.cluster.requests import ConditionKind
+from kvstore.cluster.model.operations import Add, Append, Edit, Get, Set, Touch
+from kvstore.cluster.model.requests import ConditionKind
 from kvstore.errors import BadRequest, OutcomeUnknown
 from kvstore.idempotency import legacy
 from kvstore.limits import DEFAULT_CONTENT_TYPE

@@ -12,8 +12,8 @@ from typing import Any, NamedTuple
 
 from msgspec import msgpack
 
-from kvstore.cluster.protocol.edits import Add, Append, Edit, Get, Set, Touch
-from kvstore.cluster.requests import Condition, ConditionKind, Fence, ReadRequest, WriteRequest
+from kvstore.cluster.model.operations import Add, Append, Edit, Get, Set, Touch
+from kvstore.cluster.model.requests import Condition, ConditionKind, Fence, ReadRequest, WriteRequest
 from kvstore.errors import BadFence, KvstoreError, NeedsStrong, TooLarge
 
 LEVELS = ("strong", "weak", "eventual")

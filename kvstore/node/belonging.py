@@ -8,14 +8,14 @@ import structlog
 from msgspec import structs
 
 from kvstore.addresses import Address
-from kvstore.cluster.ballot_clock import RESERVE_MS
 from kvstore.cluster.membership.membership import Addresses, contradiction, founded, is_complete, misplaced
-from kvstore.cluster.membership.peer_memory import PEERS, only_folders
+from kvstore.cluster.membership.peer_history import PEERS, only_folders
 from kvstore.cluster.membership.topology import Topology, decode_topology, encode_topology
-from kvstore.cluster.moving.entering import SLOT, TOPOLOGY
 from kvstore.cluster.node import CLOCK_CEILING
-from kvstore.cluster.repair.amnesia.verification import PLACE, RECOVERY, UNVERIFIED_FROM
-from kvstore.cluster.repair.hash_trees import HashTrees
+from kvstore.cluster.rebalancing.epoch_metadata import SLOT, TOPOLOGY
+from kvstore.cluster.recovery.startup_check import PLACE, RECOVERY, UNVERIFIED_FROM
+from kvstore.cluster.replica.hash_trees import HashTrees
+from kvstore.cluster.runtime.ballot_clock import RESERVE_MS
 from kvstore.config import NodeConfig
 from kvstore.storage.engine import Batch, Engine, FolderUnusable
 

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import structlog
 
-from kvstore.cluster.tasks import Tasks
+from kvstore.cluster.runtime.tasks import Tasks
 from kvstore.config import ConfigError, NodeConfig
 from kvstore.tls.files import PEER, files_by_port
 

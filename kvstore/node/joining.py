@@ -11,8 +11,8 @@ import structlog
 from aiohttp.abc import AbstractResolver, ResolveResult
 
 from kvstore.addresses import Address, parse_address
+from kvstore.cluster.link.discovery import KNOCK_S, knock
 from kvstore.cluster.link.handshake import Identity
-from kvstore.cluster.link.knocking import KNOCK_S, knock
 from kvstore.cluster.link.resolver import resolve
 from kvstore.cluster.link.tls import Tls
 from kvstore.cluster.membership.topology import Topology

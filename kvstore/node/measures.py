@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING
 
-from kvstore.cluster.clock import Clock
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.node import ClusterNode
+from kvstore.cluster.runtime.clock import Clock
 from kvstore.http.backend import ClusterView
 from kvstore.metrics import Metrics
 from kvstore.stats.vitals import Vitals

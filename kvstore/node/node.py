@@ -19,20 +19,15 @@ from typing import Any
 
 import structlog
 
-from kvstore.cluster.clock import TEST_CLOCK, BentClock, Clock, SystemClock
-from kvstore.cluster.coordination.reading.copies import Copies
+from kvstore.cluster.coordination.reading.replica_inspector import Copies
 from kvstore.cluster.coordination.reading.sizes import Entries
 from kvstore.cluster.link.connections import FOUNDER_RETRY_S_MAX
 from kvstore.cluster.link.frames import Home
+from kvstore.cluster.link.span_recorder import Recorder
 from kvstore.cluster.link.transport import PeerTransport
-from kvstore.cluster.locks.register import NotChanged, Register
 from kvstore.cluster.membership.topology import Member, Topology
-from kvstore.cluster.node import ClusterNode, version_of
-from kvstore.cluster.protocol.messages import Heartbeat, Request, Respond, Unfit
-from kvstore.cluster.protocol.repair_messages import PartitionRepaired
-from kvstore.cluster.repair.amnesia.quarantine import condemn
-from kvstore.cluster.repair.amnesia.verification import RECOVERY
-from kvstore.cluster.requests import (
+from kvstore.cluster.model.locks.register import NotChanged, Register
+from kvstore.cluster.model.requests import (
     ListOutcome,
     ListRequest,
     ReadRequest,
@@ -40,14 +35,19 @@ from kvstore.cluster.requests import (
     WriteOutcomes,
     WriteRequest,
 )
-from kvstore.cluster.snapshots.asking import TooFew
-from kvstore.cluster.snapshots.restoring import Restoring
-from kvstore.cluster.snapshots.snapshots import Snapshots
-from kvstore.cluster.tasks import Tasks, settle, until
-from kvstore.cluster.tracing.recorder import Recorder
+from kvstore.cluster.node import ClusterNode, version_of
+from kvstore.cluster.protocol.messages import Heartbeat, Request, Respond, Unfit
+from kvstore.cluster.protocol.repair_messages import PartitionRepaired
+from kvstore.cluster.recovery.quarantine import condemn
+from kvstore.cluster.recovery.startup_check import RECOVERY
+from kvstore.cluster.runtime.clock import TEST_CLOCK, BentClock, Clock, SystemClock
+from kvstore.cluster.runtime.tasks import Tasks, settle, until
+from kvstore.cluster.snapshots.broadcast import TooFew
+from kvstore.cluster.snapshots.restore import Restoring
+from kvstore.cluster.snapshots.service import Snapshots
 from kvstore.cluster.transactions.outcomes import TransactionOutcome, TransactionRequest
 from kvstore.cluster.watching.events import Blind, Watcher
-from kvstore.cluster.watching.watches import Watch
+from kvstore.cluster.watching.service import Watch
 from kvstore.config import ConfigError, NodeConfig
 from kvstore.http.backend import Unreachable
 from kvstore.http.server import HttpServer, allow_files

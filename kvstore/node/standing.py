@@ -10,9 +10,9 @@ from kvstore.cluster.link.handshake import PROTOCOL_VERSION, Identity
 from kvstore.cluster.link.tls import Tls
 from kvstore.cluster.membership.membership import FORMING, Membership
 from kvstore.cluster.membership.topology import Member, Topology, form
-from kvstore.cluster.moving.entering import SLOT, facts_of, facts_of_admission
 from kvstore.cluster.protocol.messages import MOVING_PROTOCOL
-from kvstore.cluster.tasks import Tasks, settle
+from kvstore.cluster.rebalancing.epoch_metadata import SLOT, facts_of, facts_of_admission
+from kvstore.cluster.runtime.tasks import Tasks, settle
 from kvstore.config import NodeConfig
 from kvstore.node.belonging import CLUSTER, MEMBER, known_topology
 from kvstore.node.joining import Joining

@@ -7,7 +7,7 @@ from pathlib import Path
 from time import monotonic
 from typing import TypeVar
 
-from kvstore.cluster.tracing.recorder import COMMIT, LOAD, Recorder, Wait, joined
+from kvstore.cluster.link.span_recorder import COMMIT, LOAD, Recorder, Wait, joined
 from kvstore.storage.engine import Batch, Damaged, ScanPage
 from kvstore.storage.record import ReplicaState
 from kvstore.storage.sqlite.engine import SqliteEngine

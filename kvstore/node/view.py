@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from kvstore.cluster.link.transport import PeerTransport
-from kvstore.cluster.membership.fitness import WORDS, Bar
+from kvstore.cluster.membership.health import WORDS, Bar
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.node import ClusterNode
 from kvstore.cluster.protocol.messages import REQUEST_LOG_PROTOCOL

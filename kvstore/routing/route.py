@@ -19,9 +19,9 @@ from collections.abc import Mapping
 from typing import NamedTuple
 from urllib.parse import unquote, unquote_to_bytes
 
-from kvstore.cluster.levels import Level
-from kvstore.cluster.locks.lock_state import lock_key
-from kvstore.cluster.locks.vote import vote_key
+from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.model.locks.state import lock_key
+from kvstore.cluster.model.locks.vote import vote_key
 from kvstore.paths import APPEND, ELECTIONS, GETSET, INCR, KEYS, LOCKS, TOUCH, VOTES
 
 _READS = frozenset({"GET", "HEAD"})

@@ -28,7 +28,7 @@ from typing import Annotated
 
 import msgspec
 
-from kvstore.cluster.membership.placement import replica_set
+from kvstore.cluster.model.placement import replica_set
 from kvstore.routing.route import Destination, route_of
 from kvstore.settings import PARTITIONS_MAX
 from kvstore.storage.ballot import SLOTS_MAX

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any
 
 from kvstore.addresses import Address, MemberAddress, parse_address, parse_host, parse_members, parse_name
-from kvstore.cluster.levels import Level
+from kvstore.cluster.model.consistency import Level
 from kvstore.limits import VALUE_BYTES_MAX_MAX as VALUE_BYTES_MAX_MAX
 from kvstore.settings.files import read_token
 from kvstore.settings.values import any_path, bare, one_of, parts, path, seconds, secret, size, switch, whole_number

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 
-from kvstore.cluster.coordination.drive import Context
+from kvstore.cluster.coordination.driver import Context
 from kvstore.cluster.link.transport import ask
 from kvstore.cluster.membership.topology import Member
 from kvstore.cluster.protocol.messages import INSPECTING_PROTOCOL, Lost

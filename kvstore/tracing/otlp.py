@@ -22,7 +22,7 @@ from opentelemetry.sdk.trace.export import BatchSpanProcessor
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
 from kvstore.cluster.protocol.trace_messages import Span
-from kvstore.cluster.tasks import until
+from kvstore.cluster.runtime.tasks import until
 from kvstore.metrics import VERSION
 
 TRACES = "/v1/traces"

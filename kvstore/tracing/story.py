@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from kvstore.cluster.protocol.trace_messages import Cause, Span
-from kvstore.cluster.tracing.blame import Share
+from kvstore.cluster.tracing.attribution import Share
 
 HEADER = "KV-Trace"
 """With `true`, a request for a key is answered with its story."""

@@ -14,7 +14,7 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from kvstore.cluster.levels import Level
+from kvstore.cluster.model.consistency import Level
 from kvstore.settings.files import read_text
 from kvstore.settings.values import seconds
 from kvstore.verify.checkers.sessions import MONOTONIC_READS, READ_YOUR_WRITES

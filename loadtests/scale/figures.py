@@ -11,10 +11,10 @@ import msgspec
 
 from kvstore.cluster.link.frames import LENGTH_BYTES, Replies, Requests, encode
 from kvstore.cluster.membership.failure_detector import HEARTBEAT_INTERVAL_S
-from kvstore.cluster.membership.placement import rearranged, replica_set
 from kvstore.cluster.membership.topology import Member, Move, Phase, Placement, Topology, encode_topology
-from kvstore.cluster.moving.outcomes import Plan, Share, Transfer
+from kvstore.cluster.model.placement import rearranged, replica_set
 from kvstore.cluster.protocol.messages import Alive, Heartbeat, Remembered
+from kvstore.cluster.rebalancing.outcomes import Plan, Share, Transfer
 from kvstore.storage.ballot import BALLOT_MAX, EPOCH_MS
 
 REPLICAS = 3

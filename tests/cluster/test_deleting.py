@@ -5,7 +5,7 @@ from __future__ import annotations
 import sqlite3
 from pathlib import Path
 
-from kvstore.cluster.repair.floors.criterion import shortest_purge_after_s
+from kvstore.cluster.repair.tombstone_gc.safe_watermark import shortest_purge_after_s
 from tests.cluster.client import Client
 from tests.cluster.convergence import write_all
 from tests.cluster.harness import wait_until

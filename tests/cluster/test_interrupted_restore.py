@@ -9,7 +9,7 @@ from contextlib import closing
 from pathlib import Path
 
 from kvstore.backup.file import Head, Writer
-from kvstore.cluster.snapshots.entries import Entry
+from kvstore.cluster.protocol.snapshot_entries import Entry
 from tests.cluster.cli_runner import Cli
 from tests.cluster.client import Answer, Client
 from tests.cluster.harness import ClusterHarness, wait_until

@@ -7,15 +7,15 @@ from types import SimpleNamespace
 
 import pytest
 
-from kvstore.cluster.ballot_clock import BallotClock
-from kvstore.cluster.clock import SystemClock
-from kvstore.cluster.coordination.drive import Context
+from kvstore.cluster.coordination.driver import Context
 from kvstore.cluster.coordination.writing.batch import batch_of_one
 from kvstore.cluster.coordination.writing.forwarding import Forwarding
-from kvstore.cluster.membership.fitness import Fitness, Roster
-from kvstore.cluster.protocol.changes import Put
+from kvstore.cluster.membership.health import Fitness, Roster
+from kvstore.cluster.model.changes import Put
 from kvstore.cluster.protocol.messages import PRECEDENCE_PROTOCOL, REQUEST_LOG_PROTOCOL
 from kvstore.cluster.protocol.retries import votes_of_log_keepers
+from kvstore.cluster.runtime.ballot_clock import BallotClock
+from kvstore.cluster.runtime.clock import SystemClock
 from kvstore.storage.request_log import RequestId
 
 PEER = 1

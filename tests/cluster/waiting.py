@@ -10,8 +10,8 @@ from urllib.parse import quote
 
 import aiohttp
 
-from kvstore.cluster.locks.lock_state import lock_key
-from kvstore.cluster.membership.placement import replica_set
+from kvstore.cluster.model.locks.state import lock_key
+from kvstore.cluster.model.placement import replica_set
 from kvstore.storage.keyspace import partition_of
 from tests.cluster.harness import READY_TIMEOUT_S, ClusterHarness, NotInTime
 

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from kvstore.cluster import node
-from kvstore.cluster.locks import keeper
-from kvstore.cluster.repair import disk_watch
+from kvstore.cluster.locks import manager
+from kvstore.cluster.monitors import disk
 from tests.coordination.virtual_time import VirtualTimeLoop
 
 REAL_TIME = {"test_link.py"}
@@ -25,8 +25,8 @@ def pytest_asyncio_loop_factories(item: pytest.Item) -> dict[str, Callable[[], a
 def calm_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
     """Nodes that do by the second what they do all the time: for tests in which minutes pass."""
     monkeypatch.setattr(node, "HEARTBEAT_INTERVAL_S", 1.0)
-    monkeypatch.setattr(keeper, "TICK_S", 2.0)
-    monkeypatch.setattr(disk_watch, "INTERVAL_S", 2.0)
+    monkeypatch.setattr(manager, "TICK_S", 2.0)
+    monkeypatch.setattr(disk, "INTERVAL_S", 2.0)
 
 
 @pytest.fixture(autouse=True)

@@ -10,7 +10,7 @@ import asyncio
 from collections import defaultdict
 from random import Random
 
-from kvstore.cluster.locks.outcomes import LockGranted, LockLost
+from kvstore.cluster.model.locks.outcomes import LockGranted, LockLost
 from kvstore.cluster.protocol.lock_messages import (
     LockAcquire,
     LockConfirm,

@@ -6,8 +6,8 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from itertools import count
 
-from kvstore.cluster.locks.lock_state import Wish, lock_key, token_digest
-from kvstore.cluster.locks.outcomes import AcquireOutcome
+from kvstore.cluster.model.locks.outcomes import AcquireOutcome
+from kvstore.cluster.model.locks.state import Wish, lock_key, token_digest
 from tests.coordination.three_nodes import Cluster
 
 

@@ -13,10 +13,9 @@ from kvstore.cluster.coordination.writing.batch import batch_of_one
 from kvstore.cluster.coordination.writing.primary import Primary
 from kvstore.cluster.coordination.writing.strong_rounds import AcceptRound
 from kvstore.cluster.link.frames import Requests, decode_requests, encode
-from kvstore.cluster.membership.fitness import Bar
-from kvstore.cluster.protocol.changes import Compute, Computed, Put
-from kvstore.cluster.protocol.messages import Accept, AcceptedMany, AcceptMany, Outcome, Prepare, PrepareMany, Read
-from kvstore.cluster.requests import (
+from kvstore.cluster.membership.health import Bar
+from kvstore.cluster.model.changes import Compute, Computed, Put
+from kvstore.cluster.model.requests import (
     Condition,
     ConditionKind,
     Found,
@@ -26,6 +25,7 @@ from kvstore.cluster.requests import (
     WriteOutcome,
     Written,
 )
+from kvstore.cluster.protocol.messages import Accept, AcceptedMany, AcceptMany, Outcome, Prepare, PrepareMany, Read
 from kvstore.storage.ballot import NONE
 from kvstore.storage.engine import Damaged
 from kvstore.storage.record import Record, ReplicaState

@@ -11,9 +11,10 @@ from random import Random
 
 import pytest
 
-from kvstore.cluster.levels import Level
-from kvstore.cluster.membership.fitness import Bar
-from kvstore.cluster.protocol.changes import RENEW, Merge
+from kvstore.cluster.membership.health import Bar
+from kvstore.cluster.model.changes import RENEW, Merge
+from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.model.requests import Written
 from kvstore.cluster.protocol.messages import Accept, AcceptMany, Forward, Prepare, Read, Reply, Request, Unfit
 from kvstore.cluster.protocol.repair_messages import (
     CompareEntries,
@@ -25,9 +26,8 @@ from kvstore.cluster.protocol.repair_messages import (
     RepairPartition,
     RootsCompared,
 )
-from kvstore.cluster.repair.anti_entropy import comparing, loop, mending
-from kvstore.cluster.repair.hash_trees import LEAVES, HashTrees, digest, pack
-from kvstore.cluster.requests import Written
+from kvstore.cluster.repair.anti_entropy import comparison, loop, reconciler
+from kvstore.cluster.replica.hash_trees import LEAVES, HashTrees, digest, pack
 from kvstore.storage.ballot import NONE, unix_ms_of
 from kvstore.storage.engine import Row, RowPage
 from kvstore.storage.keyspace import hash_of
@@ -242,7 +242,7 @@ def promise_soon(cluster: Cluster, slot: int, below: Record) -> None:
     prepare = Prepare(b"key", state.promised + 1)
     assert prepare.ballot < below.ballot
     asyncio.get_running_loop().call_later(
-        mending.SECOND_LOOK_S / 2, node.on_request, prepare, 0, lambda _, reply: None, 0
+        reconciler.SECOND_LOOK_S / 2, node.on_request, prepare, 0, lambda _, reply: None, 0
     )
 
 
@@ -288,8 +288,8 @@ async def test_five_nodes_of_which_three_hold_each_key() -> None:
 
 
 async def test_more_differences_than_fit_a_reply_or_a_batch(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(comparing, "ROWS_MAX", 3)
-    monkeypatch.setattr(comparing, "KEYS_PER_BATCH", 20)
+    monkeypatch.setattr(comparison, "ROWS_MAX", 3)
+    monkeypatch.setattr(comparison, "KEYS_PER_BATCH", 20)
     cluster = await form(partitions=1)
     records = {}
     for key in MANY_KEYS:
@@ -302,7 +302,7 @@ async def test_more_differences_than_fit_a_reply_or_a_batch(monkeypatch: pytest.
 
 
 async def test_one_batch_follows_another_without_waiting_for_the_next_turn(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(comparing, "KEYS_PER_BATCH", 10)
+    monkeypatch.setattr(comparison, "KEYS_PER_BATCH", 10)
     cluster = await form_cluster(anti_entropy_interval_s=30.0)
     records = {}
     for key in MANY_KEYS[:100]:
@@ -312,7 +312,7 @@ async def test_one_batch_follows_another_without_waiting_for_the_next_turn(monke
 
 
 async def test_what_a_batch_left_out_counts_as_differing(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(comparing, "KEYS_PER_BATCH", 1)
+    monkeypatch.setattr(comparison, "KEYS_PER_BATCH", 1)
     cluster = await form()
     for key in MANY_KEYS[:100]:
         await plant(cluster, key, new_record(cluster), [2])
@@ -392,7 +392,7 @@ async def test_a_peer_that_becomes_unfit_in_the_middle_is_asked_no_more() -> Non
     said = watch(cluster)
     await until(lambda: kinds(said, Read), 20)
     await asyncio.sleep(0.1)
-    assert 1 <= kinds(said, Read)["Read"] <= 2 * mending.KEYS_AT_ONCE
+    assert 1 <= kinds(said, Read)["Read"] <= 2 * reconciler.KEYS_AT_ONCE
 
 
 async def test_an_answer_that_never_comes_ends_nothing() -> None:
@@ -519,15 +519,15 @@ async def test_what_arrives_between_the_two_looks_needs_no_help(late: int) -> No
 def arrive_soon(cluster: Cluster, slot: int, record: Record) -> None:
     accept = Accept(b"key", record, NONE)
     asyncio.get_running_loop().call_later(
-        mending.SECOND_LOOK_S / 2, cluster.nodes[slot].on_request, accept, 0, lambda _, reply: None, 0
+        reconciler.SECOND_LOOK_S / 2, cluster.nodes[slot].on_request, accept, 0, lambda _, reply: None, 0
     )
 
 
 async def test_clients_go_first(monkeypatch: pytest.MonkeyPatch) -> None:
     """While many requests are under way on a node, its repairs are spread over time."""
-    monkeypatch.setattr(mending, "BUSY", 0)
-    monkeypatch.setattr(mending, "BUSY_PAUSE_S", 3.0)
-    monkeypatch.setattr(mending, "KEYS_AT_ONCE", 10)
+    monkeypatch.setattr(reconciler, "BUSY", 0)
+    monkeypatch.setattr(reconciler, "BUSY_PAUSE_S", 3.0)
+    monkeypatch.setattr(reconciler, "KEYS_AT_ONCE", 10)
     cluster = await form()
     records = {}
     for key in MANY_KEYS[:50]:
@@ -539,7 +539,7 @@ async def test_clients_go_first(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def test_large_values_move_a_few_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(mending, "WAVE_BYTES", 64 * 100)
+    monkeypatch.setattr(reconciler, "WAVE_BYTES", 64 * 100)
     cluster = await form()
     records = {}
     for key in MANY_KEYS[:200]:
@@ -739,7 +739,7 @@ async def test_no_reply_shows_what_is_not_on_disk() -> None:
 
 
 async def test_a_reply_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(comparing, "ROWS_MAX", 3)
+    monkeypatch.setattr(comparison, "ROWS_MAX", 3)
     cluster = await form_cluster(partitions=1)
     by_leaf: dict[int, list[bytes]] = {}
     for key in MANY_KEYS:
@@ -807,7 +807,7 @@ async def test_the_ledger_says_how_partitions_stand() -> None:
         assert 0 <= now_s - ledger.last_round_s < 2 * INTERVAL_S
     cluster.network.treat(Fate.UNSENT, Accept, target=2)
     await plant(cluster, b"key", new_record(cluster), [0])
-    await asyncio.sleep(ROUNDS_S + 3 * mending.SECOND_LOOK_S)
+    await asyncio.sleep(ROUNDS_S + 3 * reconciler.SECOND_LOOK_S)
     for ledger in (first, last):
         assert ledger.standing() == (7, 1, 0)
     cluster.network.cut_off(2)

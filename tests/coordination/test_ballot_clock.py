@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from kvstore.cluster.ballot_clock import AHEAD_MS_MAX, BALLOT_MS_SHIFT, RESERVE_MS, BallotClock
+from kvstore.cluster.runtime.ballot_clock import AHEAD_MS_MAX, BALLOT_MS_SHIFT, RESERVE_MS, BallotClock
 from kvstore.storage.ballot import BALLOT_MAX, COUNTERS_MAX, ballot_of, slot_of, unix_ms_of
 from tests.coordination.virtual_time import WALL_START_MS
 

@@ -10,14 +10,15 @@ from unittest.mock import AsyncMock
 import pytest
 from structlog.testing import capture_logs
 
-from kvstore.cluster.ballot_clock import AHEAD_MS_MAX
-from kvstore.cluster.coordination.writing.succession import PASSES_MAX
-from kvstore.cluster.levels import Level
-from kvstore.cluster.locks.outcomes import LockGranted, LockReleased
+from kvstore.cluster.coordination.writing.primary_handoff import PASSES_MAX
 from kvstore.cluster.membership.failure_detector import HEARTBEAT_INTERVAL_S
-from kvstore.cluster.membership.fitness import Bar
+from kvstore.cluster.membership.health import Bar
+from kvstore.cluster.model.changes import SETTLE, Put
+from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.model.locks.outcomes import LockGranted, LockReleased
+from kvstore.cluster.model.requests import Condition, ConditionKind, Found, NoRoom, Unavailable, Unknown, Written
+from kvstore.cluster.monitors.disk import ENOUGH, INTERVAL_S, RESERVE_BYTES
 from kvstore.cluster.node import ClusterNode
-from kvstore.cluster.protocol.changes import SETTLE, Put
 from kvstore.cluster.protocol.messages import (
     Accept,
     Accepted,
@@ -29,8 +30,7 @@ from kvstore.cluster.protocol.messages import (
     Read,
     Unfit,
 )
-from kvstore.cluster.repair.disk_watch import ENOUGH, INTERVAL_S, RESERVE_BYTES
-from kvstore.cluster.requests import Condition, ConditionKind, Found, NoRoom, Unavailable, Unknown, Written
+from kvstore.cluster.runtime.ballot_clock import AHEAD_MS_MAX
 from kvstore.storage.ballot import NONE, ballot_of
 from kvstore.storage.engine import DiskFull
 from kvstore.storage.record import Record

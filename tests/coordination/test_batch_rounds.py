@@ -10,9 +10,20 @@ import pytest
 from kvstore.cluster.coordination.writing.batch import Batch
 from kvstore.cluster.coordination.writing.rounds import ROUND_BYTES_MAX
 from kvstore.cluster.coordination.writing.strong_rounds import AcceptRound
-from kvstore.cluster.levels import Level
 from kvstore.cluster.link.connections import OnAnswer
-from kvstore.cluster.protocol.changes import Put
+from kvstore.cluster.model.changes import Put
+from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.model.requests import (
+    ALWAYS,
+    Condition,
+    ConditionKind,
+    Conflict,
+    Overloaded,
+    Unavailable,
+    WriteOutcomes,
+    WriteRequest,
+    Written,
+)
 from kvstore.cluster.protocol.messages import (
     Accept,
     AcceptedMany,
@@ -25,19 +36,8 @@ from kvstore.cluster.protocol.messages import (
     Request,
     Respond,
 )
-from kvstore.cluster.repair.hash_trees import HashTrees
+from kvstore.cluster.replica.hash_trees import HashTrees
 from kvstore.cluster.replica.states import MANY
-from kvstore.cluster.requests import (
-    ALWAYS,
-    Condition,
-    ConditionKind,
-    Conflict,
-    Overloaded,
-    Unavailable,
-    WriteOutcomes,
-    WriteRequest,
-    Written,
-)
 from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record
 from tests.coordination.overheard import watch

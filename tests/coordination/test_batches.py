@@ -11,23 +11,13 @@ from typing import cast
 import pytest
 
 from kvstore.access.keyring import ANYBODY
+from kvstore.cluster.admission.controller import FEW, WINDOW_S
 from kvstore.cluster.coordination import coordinator
-from kvstore.cluster.coordination.writing.succession import PASS_ON_S
-from kvstore.cluster.levels import Level
-from kvstore.cluster.membership.fitness import Bar
-from kvstore.cluster.pressure.admission import FEW, WINDOW_S
-from kvstore.cluster.protocol.changes import Put
-from kvstore.cluster.protocol.messages import (
-    Accept,
-    Forward,
-    ForwardedMany,
-    ForwardMany,
-    Prepare,
-    Reply,
-    Unfit,
-    has_more,
-)
-from kvstore.cluster.requests import (
+from kvstore.cluster.coordination.writing.primary_handoff import PASS_ON_S
+from kvstore.cluster.membership.health import Bar
+from kvstore.cluster.model.changes import Put
+from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.model.requests import (
     ALWAYS,
     Condition,
     ConditionKind,
@@ -40,6 +30,16 @@ from kvstore.cluster.requests import (
     WriteOutcomes,
     WriteRequest,
     Written,
+)
+from kvstore.cluster.protocol.messages import (
+    Accept,
+    Forward,
+    ForwardedMany,
+    ForwardMany,
+    Prepare,
+    Reply,
+    Unfit,
+    has_more,
 )
 from kvstore.http import batch
 from kvstore.http.batch import BatchRun, parse_batch

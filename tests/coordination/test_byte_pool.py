@@ -6,8 +6,8 @@ import asyncio
 
 from msgspec import msgpack
 
-from kvstore.cluster.byte_pool import BytePool
 from kvstore.cluster.protocol.messages import DigestRead, Digests
+from kvstore.cluster.runtime.byte_pool import BytePool
 from kvstore.storage.engine import ScanEntry
 from kvstore.storage.record import Record
 

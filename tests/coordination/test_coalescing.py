@@ -8,13 +8,11 @@ from collections import deque
 import pytest
 from msgspec.structs import replace
 
-from kvstore.cluster.ballot_clock import ballot_below
 from kvstore.cluster.coordination.writing.batch import Write, batch_of_one
 from kvstore.cluster.coordination.writing.coalescing import APART_S_MAX, LEFT_S_MIN, ROOM, coalesced, outcome_of_earlier
-from kvstore.cluster.levels import Level
-from kvstore.cluster.protocol.changes import Compute, Put, Settle
-from kvstore.cluster.protocol.messages import AcceptMany, Change, Read, Request
-from kvstore.cluster.requests import (
+from kvstore.cluster.model.changes import Compute, Put, Settle
+from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.model.requests import (
     Condition,
     ConditionKind,
     Conflict,
@@ -26,6 +24,8 @@ from kvstore.cluster.requests import (
     WriteOutcome,
     Written,
 )
+from kvstore.cluster.protocol.messages import AcceptMany, Change, Read, Request
+from kvstore.cluster.runtime.ballot_clock import ballot_below
 from kvstore.storage.ballot import slot_of
 from tests.coordination.overheard import accepts, watch
 from tests.coordination.three_nodes import MANY_KEYS, TURN_S, Cluster, Fate, Rule, form_cluster

@@ -7,8 +7,8 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from kvstore.cluster.coordination.writing.contests import HELD_S_MAX, MOMENT_S
-from kvstore.cluster.requests import Condition, ConditionKind, Conflict, Found, Written
+from kvstore.cluster.coordination.writing.cas_queue import HELD_S_MAX, MOMENT_S
+from kvstore.cluster.model.requests import Condition, ConditionKind, Conflict, Found, Written
 from tests.coordination.three_nodes import GRACE_S, Cluster, form_cluster
 
 COUNTERS = 16

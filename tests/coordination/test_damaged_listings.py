@@ -7,9 +7,9 @@ from collections.abc import Sequence
 
 import pytest
 
-from kvstore.cluster.levels import Level
+from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.model.requests import Listed, ListRequest, Unavailable, Written
 from kvstore.cluster.protocol.messages import Prepare, Scan, Scanned, Unfit
-from kvstore.cluster.requests import Listed, ListRequest, Unavailable, Written
 from kvstore.storage.engine import ScanPage
 from tests.coordination.three_nodes import Cluster, Fate, form_cluster, until
 

@@ -13,7 +13,7 @@ from kvstore.cluster.repair.anti_entropy.differences import (
     is_covered,
     runs,
 )
-from kvstore.cluster.repair.hash_trees import LEAVES
+from kvstore.cluster.replica.hash_trees import LEAVES
 from kvstore.storage.engine import Row
 
 FLOOR, NOW_MS = 100, 1_000

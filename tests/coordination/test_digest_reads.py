@@ -9,8 +9,9 @@ from typing import TypeVar
 import pytest
 
 from kvstore.cluster.coordination.reading import digest_reads
-from kvstore.cluster.levels import Level
-from kvstore.cluster.membership.fitness import Bar
+from kvstore.cluster.membership.health import Bar
+from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.model.requests import FencedReadOutcome, Found, ReadOutcome, ReadRequest, TimedOut, Written
 from kvstore.cluster.protocol.messages import (
     UNSEEN,
     Accept,
@@ -22,7 +23,6 @@ from kvstore.cluster.protocol.messages import (
     Reply,
     Request,
 )
-from kvstore.cluster.requests import FencedReadOutcome, Found, ReadOutcome, ReadRequest, TimedOut, Written
 from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record
 from tests.coordination.three_nodes import MANY_KEYS, TURN_S, Cluster, Fate, Rule, form_cluster, until

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from kvstore.cluster.coordination.drive import PATIENCE_S, SWEEP_S, Drive, Sweeper, Watched
+from kvstore.cluster.coordination.driver import PATIENCE_S, SWEEP_S, Drive, Sweeper, Watched
 from kvstore.cluster.protocol.messages import Held, Prepare, Read
 from kvstore.cluster.protocol.steps import Answers, Ask, Pause, Step
 from tests.coordination.three_nodes import GRACE_S, Cluster, Fate, form_cluster

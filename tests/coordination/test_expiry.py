@@ -11,10 +11,9 @@ from collections.abc import AsyncIterator
 import pytest
 import pytest_asyncio
 
-from kvstore.cluster.levels import Level
-from kvstore.cluster.protocol.changes import Settle
-from kvstore.cluster.protocol.messages import Accept, Forward, Forwarded, Held, Read, Settled
-from kvstore.cluster.requests import (
+from kvstore.cluster.model.changes import Settle
+from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.model.requests import (
     Condition,
     ConditionKind,
     Conflict,
@@ -24,6 +23,7 @@ from kvstore.cluster.requests import (
     WriteRequest,
     Written,
 )
+from kvstore.cluster.protocol.messages import Accept, Forward, Forwarded, Held, Read, Settled
 from kvstore.storage.ballot import NONE, unix_ms_of
 from kvstore.storage.record import Record
 from tests.coordination.three_nodes import Cluster, Fate, form_cluster, until

@@ -7,19 +7,10 @@ from collections.abc import Sequence
 
 import pytest
 
-from kvstore.cluster.levels import Level
-from kvstore.cluster.locks.lock_state import LockState, encode, lock_key
+from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.model.locks.state import LockState, encode, lock_key
+from kvstore.cluster.model.requests import FENCES_MAX, BadFence, Conflict, Fence, Found, TimedOut, Unavailable, Written
 from kvstore.cluster.protocol.messages import Accept, Forward, Prepare, Read
-from kvstore.cluster.requests import (
-    FENCES_MAX,
-    BadFence,
-    Conflict,
-    Fence,
-    Found,
-    TimedOut,
-    Unavailable,
-    Written,
-)
 from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record
 from tests.coordination.three_nodes import Cluster, Fate, form_cluster, until

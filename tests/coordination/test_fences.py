@@ -10,14 +10,11 @@ import pytest
 
 from kvstore.cluster.coordination.granted_fences import GrantedFences
 from kvstore.cluster.coordination.reading.listing import BEHIND_INTERNAL
-from kvstore.cluster.levels import Level
-from kvstore.cluster.locks.lock_state import LockState, encode, lock_key
-from kvstore.cluster.locks.outcomes import LockGranted
-from kvstore.cluster.membership.fitness import Bar
-from kvstore.cluster.protocol.messages import Accept, Prepare, Read
-from kvstore.cluster.repair.floors.raising import PASS_S, PURGE_AFTER_S
-from kvstore.cluster.repair.hash_trees import digest
-from kvstore.cluster.requests import (
+from kvstore.cluster.membership.health import Bar
+from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.model.locks.outcomes import LockGranted
+from kvstore.cluster.model.locks.state import LockState, encode, lock_key
+from kvstore.cluster.model.requests import (
     FENCES_MAX,
     BadFence,
     Condition,
@@ -34,6 +31,9 @@ from kvstore.cluster.requests import (
     WriteRequest,
     Written,
 )
+from kvstore.cluster.protocol.messages import Accept, Prepare, Read
+from kvstore.cluster.repair.tombstone_gc.collector import PASS_S, PURGE_AFTER_S
+from kvstore.cluster.replica.hash_trees import digest
 from kvstore.storage.ballot import NONE
 from kvstore.storage.engine import Rot
 from kvstore.storage.fences import digest_of

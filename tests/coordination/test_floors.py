@@ -9,15 +9,15 @@ from random import Random
 
 import pytest
 
-from kvstore.cluster.levels import Level
-from kvstore.cluster.protocol.changes import Merge
+from kvstore.cluster.model.changes import Merge
+from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.model.requests import Found, Written
 from kvstore.cluster.protocol.messages import Accept, Accepted, Forward, Forwarded, Prepare, Refused, Settled, Unfit
 from kvstore.cluster.protocol.repair_messages import Confirm, Gate, Gated, Purge, Purged
-from kvstore.cluster.repair.floors.criterion import DEADLINE_S, shortest_purge_after_s
-from kvstore.cluster.repair.floors.raising import PASS_S, PURGE_AFTER_S
-from kvstore.cluster.replica.gates import GATE_S
-from kvstore.cluster.replica.whole_partitions import PURGE_KEYS
-from kvstore.cluster.requests import Found, Written
+from kvstore.cluster.repair.tombstone_gc.collector import PASS_S, PURGE_AFTER_S
+from kvstore.cluster.repair.tombstone_gc.safe_watermark import DEADLINE_S, shortest_purge_after_s
+from kvstore.cluster.replica.barriers import GATE_S
+from kvstore.cluster.replica.partition_operations import PURGE_KEYS
 from kvstore.http.parameters import TIMEOUT_S_MAX
 from kvstore.storage.ballot import NONE, ballot_of, unix_ms_of
 from kvstore.storage.engine import Damaged

@@ -6,11 +6,11 @@ import asyncio
 
 import pytest
 
-from kvstore.cluster.levels import Level
-from kvstore.cluster.membership.fitness import Bar
+from kvstore.cluster.membership.health import Bar
+from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.model.requests import Found, Listed, NoRoom, Unavailable, Written
 from kvstore.cluster.protocol.messages import Held, Prepare, Read, Unfit
-from kvstore.cluster.repair.amnesia.verification import UNVERIFIED_FROM
-from kvstore.cluster.requests import Found, Listed, NoRoom, Unavailable, Written
+from kvstore.cluster.recovery.startup_check import UNVERIFIED_FROM
 from tests.coordination.three_nodes import Cluster, Node, form_cluster, until
 from tests.storage.memory_engine import MemoryFolder
 

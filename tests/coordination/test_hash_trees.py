@@ -8,9 +8,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvstore.cluster.levels import Level
-from kvstore.cluster.repair import hash_trees
-from kvstore.cluster.repair.hash_trees import LEAVES, HashTrees, pack, unpack
+from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.replica import hash_trees
+from kvstore.cluster.replica.hash_trees import LEAVES, HashTrees, pack, unpack
 from kvstore.storage import Batch, Record, ReplicaState, hash_of
 from kvstore.storage.ballot import NONE
 from kvstore.storage.keyspace import HASH_BITS

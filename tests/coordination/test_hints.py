@@ -9,16 +9,16 @@ import asyncio
 
 import pytest
 
-from kvstore.cluster.ballot_clock import BALLOT_MS_SHIFT
-from kvstore.cluster.coordination.drive import OnOutcome
-from kvstore.cluster.coordination.writing.weak_writing import HINT_AFTER_S
-from kvstore.cluster.levels import Level
-from kvstore.cluster.membership.fitness import Bar
+from kvstore.cluster.coordination import hints as hints_module
+from kvstore.cluster.coordination.driver import OnOutcome
+from kvstore.cluster.coordination.hints import ANSWER_S, IN_FLIGHT, INTERVAL_S, RATE_PER_S, size_of
+from kvstore.cluster.coordination.writing.weak_writes import HINT_AFTER_S
+from kvstore.cluster.membership.health import Bar
+from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.model.requests import Found, Overloaded, Unavailable, Unknown, WriteOutcome, Written
 from kvstore.cluster.protocol.messages import Accept, Answer, Change, Prepare, Promised, Request, Respond, Unfit
 from kvstore.cluster.protocol.repair_messages import CompareRoots, Inventory, RepairPartition
-from kvstore.cluster.repair import hints as hints_module
-from kvstore.cluster.repair.hints import ANSWER_S, IN_FLIGHT, INTERVAL_S, RATE_PER_S, size_of
-from kvstore.cluster.requests import Found, Overloaded, Unavailable, Unknown, WriteOutcome, Written
+from kvstore.cluster.runtime.ballot_clock import BALLOT_MS_SHIFT
 from kvstore.storage.record import Record
 from tests.coordination.three_nodes import GRACE_S, MANY_KEYS, Cluster, Fate, Node, form_cluster
 

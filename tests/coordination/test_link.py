@@ -14,7 +14,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvstore.cluster.clock import SystemClock
 from kvstore.cluster.link import connections, frames
 from kvstore.cluster.link.connections import Dialler, Listener
 from kvstore.cluster.link.frames import (
@@ -32,7 +31,7 @@ from kvstore.cluster.link.frames import (
 )
 from kvstore.cluster.link.handshake import PROTOCOL_VERSION, Identity, Ready, encode_greeting
 from kvstore.cluster.membership.topology import Member, Topology, form
-from kvstore.cluster.protocol.changes import Merge, Put
+from kvstore.cluster.model.changes import Merge, Put
 from kvstore.cluster.protocol.messages import (
     Accept,
     Accepted,
@@ -51,7 +50,8 @@ from kvstore.cluster.protocol.messages import (
     Unfit,
     WrongEpoch,
 )
-from kvstore.cluster.tasks import Tasks
+from kvstore.cluster.runtime.clock import SystemClock
+from kvstore.cluster.runtime.tasks import Tasks
 from kvstore.storage.record import Record
 
 SECRET = b"a secret that both of them know"

@@ -7,15 +7,15 @@ from collections.abc import Callable, Collection
 
 import pytest
 
-from kvstore.cluster.locks import lease_watch
-from kvstore.cluster.locks import lock as lock_module
-from kvstore.cluster.locks.desk import FRESH_SHARE, LockDesk
-from kvstore.cluster.locks.keeper import CONFIRM_S, SILENT_S
-from kvstore.cluster.locks.lock_state import Grant, Identity, LockState, Wish, acquired, decode, lock_key, released
-from kvstore.cluster.locks.outcomes import LockBusy, LockGranted, LockLost, LockReleased, LockShown
-from kvstore.cluster.locks.vote import Proposal, Voted
+from kvstore.cluster.locks.manager import CONFIRM_S, SILENT_S
+from kvstore.cluster.locks.proxy import FRESH_SHARE, LockDesk
+from kvstore.cluster.model.locks import lease_tracker
+from kvstore.cluster.model.locks import lock as lock_module
+from kvstore.cluster.model.locks.outcomes import LockBusy, LockGranted, LockLost, LockReleased, LockShown
+from kvstore.cluster.model.locks.state import Grant, Identity, LockState, Wish, acquired, decode, lock_key, released
+from kvstore.cluster.model.locks.vote import Proposal, Voted
+from kvstore.cluster.model.requests import Unavailable, Unknown
 from kvstore.cluster.protocol.lock_messages import LockAcquire, LockConfirm, LockOffer, LockStep, LockWaiting
-from kvstore.cluster.requests import Unavailable, Unknown
 from tests.coordination.lock_schedules import Violation, run_schedule
 from tests.coordination.lockers import Connection, Locker, lock_led_by
 from tests.coordination.three_nodes import TURN_S, Cluster, Fate, form_cluster, until
@@ -461,7 +461,7 @@ async def test_at_most_one_holds_a_lock_whatever_the_network_does(seed: int) -> 
 
 def lease_is_broken_early(monkeypatch: pytest.MonkeyPatch) -> None:
     """A contender waits for half of the lease."""
-    monkeypatch.setattr(lease_watch, "RATE_MARGIN", 0.5)
+    monkeypatch.setattr(lease_tracker, "RATE_MARGIN", 0.5)
 
 
 def renewal_is_not_seen(monkeypatch: pytest.MonkeyPatch) -> None:

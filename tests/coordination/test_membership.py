@@ -8,14 +8,14 @@ from itertools import product
 import msgspec
 import pytest
 
-from kvstore.cluster.levels import Level, QuorumTooLarge, QuorumTooSmall, majority, quorum_size
 from kvstore.cluster.membership.failure_detector import (
     HEARTBEAT_INTERVAL_S,
     FailureDetector,
 )
 from kvstore.cluster.membership.membership import FORMING, Membership, contradiction, founded, is_complete, misplaced
-from kvstore.cluster.membership.placement import replica_set
 from kvstore.cluster.membership.topology import Topology, decode_topology, encode_topology, form
+from kvstore.cluster.model.consistency import Level, QuorumTooLarge, QuorumTooSmall, majority, quorum_size
+from kvstore.cluster.model.placement import replica_set
 from kvstore.cluster.protocol.quorum import Quorum, Verdict
 from kvstore.storage.ballot import SLOTS_MAX
 from kvstore.storage.keyspace import partition_of

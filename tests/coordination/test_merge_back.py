@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import asyncio
 
-from kvstore.cluster.coordination.drive import Context, OnOutcome
-from kvstore.cluster.coordination.writing.merge_back import AT_ONCE, ATTEMPT_S, INTERVAL_S
+from kvstore.cluster.coordination.driver import Context, OnOutcome
+from kvstore.cluster.coordination.hints import size_of
+from kvstore.cluster.coordination.writing.displaced_writes import AT_ONCE, ATTEMPT_S, INTERVAL_S
+from kvstore.cluster.model.requests import Found, TimedOut, Written
 from kvstore.cluster.protocol.messages import Accept, Change, Outcome, Prepare, Read
-from kvstore.cluster.repair.hints import size_of
-from kvstore.cluster.requests import Found, TimedOut, Written
 from kvstore.storage.record import Record
 from tests.coordination.three_nodes import MANY_KEYS, Cluster, Fate, form_cluster
 

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvstore.cluster.membership.placement import rearranged, replica_set
+from kvstore.cluster.model.placement import rearranged, replica_set
 
 PARTITIONS = 16
 NAMES = st.sampled_from("abcdefgh")

@@ -10,9 +10,9 @@ from kvstore.cluster.membership import epochs
 from kvstore.cluster.membership.membership import founded
 from kvstore.cluster.membership.steps import Address, Join, Leave, Replace, Replicas, Step, Zone, with_step
 from kvstore.cluster.membership.topology import Member, Topology, form
-from kvstore.cluster.moving.outcomes import Plan
-from kvstore.cluster.moving.plans import loss_of, plan_of
-from kvstore.cluster.protocol.moving_messages import Weighed
+from kvstore.cluster.protocol.rebalancing_messages import Weighed
+from kvstore.cluster.rebalancing.outcomes import Plan
+from kvstore.cluster.rebalancing.plans import loss_of, plan_of
 
 WAITING = [Member("new", -1, "host", 99), Member("twin", -1, "host", 97), Member("twin", -1, "host", 98)]
 

@@ -9,12 +9,21 @@ import pytest
 
 from kvstore.cluster.coordination.writing import primary
 from kvstore.cluster.coordination.writing.batch import batch_of_one
-from kvstore.cluster.coordination.writing.company import ALONE_S
-from kvstore.cluster.levels import Level
-from kvstore.cluster.protocol.changes import SETTLE, Put
+from kvstore.cluster.coordination.writing.contention import ALONE_S
+from kvstore.cluster.model.changes import SETTLE, Put
+from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.model.requests import (
+    Condition,
+    ConditionKind,
+    Conflict,
+    Fence,
+    Found,
+    Unknown,
+    WriteOutcome,
+    Written,
+)
 from kvstore.cluster.protocol.messages import Accept, AcceptMany, Prepare, PrepareMany, PromisedMany, Read
 from kvstore.cluster.protocol.prepared import PREPARED_MS_MAX
-from kvstore.cluster.requests import Condition, ConditionKind, Conflict, Fence, Found, Unknown, WriteOutcome, Written
 from kvstore.storage.ballot import NONE
 from kvstore.storage.keyspace import partition_of
 from kvstore.storage.record import Record

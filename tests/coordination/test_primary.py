@@ -6,13 +6,13 @@ import asyncio
 
 import pytest
 
+from kvstore.cluster.admission.controller import FEW, WINDOW_S
 from kvstore.cluster.coordination.writing import key_queue
 from kvstore.cluster.coordination.writing.batch import batch_of_one
-from kvstore.cluster.levels import Level
-from kvstore.cluster.pressure.admission import FEW, WINDOW_S
-from kvstore.cluster.protocol.changes import Put
+from kvstore.cluster.model.changes import Put
+from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.model.requests import Found, Overloaded, Unavailable, Unknown, WriteOutcome, Written
 from kvstore.cluster.protocol.messages import Outcome
-from kvstore.cluster.requests import Found, Overloaded, Unavailable, Unknown, WriteOutcome, Written
 from tests.coordination.three_nodes import TURN_S, Fate, form_cluster
 
 

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from kvstore.cluster.model.requests import Found, Listed, TimedOut, Written
 from kvstore.cluster.protocol.messages import Accept, Forward, Prepare, Read
-from kvstore.cluster.requests import Found, Listed, TimedOut, Written
 from tests.coordination.three_nodes import Fate, form_cluster
 
 KEY = b"key"

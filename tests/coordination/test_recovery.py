@@ -8,8 +8,9 @@ from copy import deepcopy
 
 import pytest
 
-from kvstore.cluster.levels import Level
-from kvstore.cluster.membership.fitness import Bar
+from kvstore.cluster.membership.health import Bar
+from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.model.requests import Found, Listed, Written
 from kvstore.cluster.protocol.messages import (
     Accept,
     Accepted,
@@ -23,13 +24,12 @@ from kvstore.cluster.protocol.messages import (
     Unfit,
 )
 from kvstore.cluster.protocol.repair_messages import Inventory, PromiseRaised, RaisePromise
-from kvstore.cluster.repair.amnesia import recovery as recovering
-from kvstore.cluster.repair.amnesia.findings import Copy, compare
-from kvstore.cluster.repair.amnesia.recollection import LOOK_S
-from kvstore.cluster.repair.amnesia.recovery import Recovery
-from kvstore.cluster.repair.amnesia.verification import RECOVERY
-from kvstore.cluster.repair.hash_trees import digest
-from kvstore.cluster.requests import Found, Listed, Written
+from kvstore.cluster.recovery import partition_recovery as recovering
+from kvstore.cluster.recovery.partition_recovery import Recovery
+from kvstore.cluster.recovery.plan import Copy, compare
+from kvstore.cluster.recovery.startup_check import RECOVERY
+from kvstore.cluster.recovery.state_loss import LOOK_S
+from kvstore.cluster.replica.hash_trees import digest
 from kvstore.storage.ballot import NONE, ballot_of, unix_ms_of
 from kvstore.storage.engine import FolderDamaged, Rot, ScrubPage
 from kvstore.storage.record import Record
@@ -384,7 +384,7 @@ async def test_an_accept_granted_before_it_forgot_is_not_chosen_behind_its_back(
 ) -> None:
     """n0 proposes x: n2 accepts it, and forgets. The accept is late at n1, and reaches it after the recovery."""
     if naive:
-        monkeypatch.setattr("kvstore.cluster.repair.amnesia.recollection.Recovery", CopiesFromBoth)
+        monkeypatch.setattr("kvstore.cluster.recovery.state_loss.Recovery", CopiesFromBoth)
     cluster = await form_cluster()
     key = cluster.key_led_by(0)
     await cluster.put(0, key, b"v", needed=3)

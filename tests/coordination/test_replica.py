@@ -9,10 +9,10 @@ from random import Random
 
 import pytest
 
-from kvstore.cluster.ballot_clock import AHEAD_MS_MAX, BALLOT_MS_SHIFT
 from kvstore.cluster.protocol.messages import Accept, Accepted, Held, Prepare, Promised, Read, Reply, Unfit
-from kvstore.cluster.repair.hash_trees import digest
+from kvstore.cluster.replica.hash_trees import digest
 from kvstore.cluster.replica.record_cache import ENTRY_OVERHEAD_BYTES, STRAYS_MAX, RecordCache
+from kvstore.cluster.runtime.ballot_clock import AHEAD_MS_MAX, BALLOT_MS_SHIFT
 from kvstore.storage.ballot import BALLOT_MAX, NONE
 from kvstore.storage.engine import Damaged
 from kvstore.storage.record import Record, ReplicaState

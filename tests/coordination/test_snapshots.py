@@ -6,11 +6,11 @@ import asyncio
 
 import pytest
 
+from kvstore.cluster.model.requests import Written
 from kvstore.cluster.protocol.snapshot_messages import Resume
-from kvstore.cluster.repair.floors.raising import PASS_S, PURGE_AFTER_S
-from kvstore.cluster.requests import Written
-from kvstore.cluster.snapshots.asking import TooFew
-from kvstore.cluster.snapshots.cuts import PAUSE_S_MAX, UNREAD_S_MAX
+from kvstore.cluster.repair.tombstone_gc.collector import PASS_S, PURGE_AFTER_S
+from kvstore.cluster.snapshots.broadcast import TooFew
+from kvstore.cluster.snapshots.preimages import PAUSE_S_MAX, UNREAD_S_MAX
 from tests.coordination.three_nodes import TURN_S, Fate, form_cluster, until
 
 

@@ -6,12 +6,12 @@ import asyncio
 
 import pytest
 
-from kvstore.cluster.coordination.drive import SWEEP_S
-from kvstore.cluster.levels import Level
-from kvstore.cluster.protocol.edits import Edit, Set
+from kvstore.cluster.coordination.driver import SWEEP_S
+from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.model.operations import Edit, Set
+from kvstore.cluster.model.requests import Found
 from kvstore.cluster.protocol.intents import Decide, Unlock
 from kvstore.cluster.protocol.messages import REQUEST_LOG_PROTOCOL, Accept, AcceptMany, DigestRead, PrepareMany, Read
-from kvstore.cluster.requests import Found
 from kvstore.cluster.transactions.outcomes import Ended, Once, TransactionRequest
 from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record, is_intent

@@ -12,10 +12,9 @@ from typing import cast
 
 import pytest
 
-from kvstore.cluster.levels import Level
-from kvstore.cluster.membership.fitness import Bar
-from kvstore.cluster.protocol.messages import Accept, AcceptMany, DigestRead, Prepare, PrepareMany
-from kvstore.cluster.requests import (
+from kvstore.cluster.membership.health import Bar
+from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.model.requests import (
     ALWAYS,
     Condition,
     ConditionKind,
@@ -27,6 +26,7 @@ from kvstore.cluster.requests import (
     WriteRequest,
     Written,
 )
+from kvstore.cluster.protocol.messages import Accept, AcceptMany, DigestRead, Prepare, PrepareMany
 from kvstore.storage.ballot import NONE, ballot_of
 from tests.coordination.overheard import accepts, watch
 from tests.coordination.three_nodes import MANY_KEYS, TURN_S, Cluster, Fate, Told, form_cluster, until

@@ -7,14 +7,14 @@ from copy import deepcopy
 
 import pytest
 
-from kvstore.cluster.levels import Level
-from kvstore.cluster.membership.fitness import Bar
-from kvstore.cluster.membership.peer_memory import GROWTH_WRITTEN, PEERS, PeerMemory
-from kvstore.cluster.protocol.changes import SETTLE
+from kvstore.cluster.membership.health import Bar
+from kvstore.cluster.membership.peer_history import GROWTH_WRITTEN, PEERS, PeerMemory
+from kvstore.cluster.model.changes import SETTLE
+from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.model.requests import Found, Written
 from kvstore.cluster.protocol.messages import Accept, Alive, Forward, Heartbeat, Prepare, Read, Remembered, Unfit
-from kvstore.cluster.repair.amnesia.recollection import LOOK_S
-from kvstore.cluster.repair.amnesia.verification import UNVERIFIED_FROM, Recall, Standing, Verification
-from kvstore.cluster.requests import Found, Written
+from kvstore.cluster.recovery.startup_check import UNVERIFIED_FROM, Recall, Standing, Verification
+from kvstore.cluster.recovery.state_loss import LOOK_S
 from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record
 from tests.coordination.three_nodes import Cluster, Fate, Node, form_cluster, until

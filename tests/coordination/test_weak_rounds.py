@@ -7,10 +7,10 @@ from collections.abc import Iterable
 
 import pytest
 
-from kvstore.cluster.levels import Level
-from kvstore.cluster.membership.fitness import Bar
+from kvstore.cluster.membership.health import Bar
+from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.model.requests import Found, Unavailable, Unknown, WriteOutcome, WriteRequest, Written
 from kvstore.cluster.protocol.messages import Accept, AcceptMany, Prepare
-from kvstore.cluster.requests import Found, Unavailable, Unknown, WriteOutcome, WriteRequest, Written
 from kvstore.storage.ballot import NONE
 from kvstore.storage.keyspace import partition_of
 from tests.coordination.overheard import Said, accepts, watch

@@ -7,12 +7,12 @@ from functools import partial
 
 import pytest
 
-from kvstore.cluster.ballot_clock import BALLOT_MS_SHIFT
-from kvstore.cluster.coordination.drive import BACKOFF_S_MAX, PATIENCE_S, Context, OnOutcome
-from kvstore.cluster.levels import Level
-from kvstore.cluster.protocol.changes import RENEW
+from kvstore.cluster.coordination.driver import BACKOFF_S_MAX, PATIENCE_S, Context, OnOutcome
+from kvstore.cluster.model.changes import RENEW
+from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.model.requests import Overloaded, Unavailable, Unknown, Written
 from kvstore.cluster.protocol.messages import Accept, Change, Forward, Outcome, Prepare
-from kvstore.cluster.requests import Overloaded, Unavailable, Unknown, Written
+from kvstore.cluster.runtime.ballot_clock import BALLOT_MS_SHIFT
 from tests.coordination.three_nodes import Fate, form_cluster
 
 KEY = b"key"

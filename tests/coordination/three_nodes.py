@@ -18,11 +18,23 @@ from random import Random
 from types import MappingProxyType
 from typing import TypeVar
 
-from kvstore.cluster.coordination.drive import SWEEP_S
-from kvstore.cluster.levels import Level, majority
+from kvstore.cluster.coordination.driver import SWEEP_S
 from kvstore.cluster.link.connections import OnAnswer
-from kvstore.cluster.membership.fitness import Bar
+from kvstore.cluster.membership.health import Bar
 from kvstore.cluster.membership.topology import Topology, form
+from kvstore.cluster.model.consistency import Level, majority
+from kvstore.cluster.model.requests import (
+    ALWAYS,
+    Condition,
+    Fence,
+    FencedReadOutcome,
+    ListOutcome,
+    ListRequest,
+    ReadRequest,
+    WriteOutcome,
+    WriteOutcomes,
+    WriteRequest,
+)
 from kvstore.cluster.node import ClusterNode
 from kvstore.cluster.protocol.messages import (
     Accept,
@@ -38,19 +50,7 @@ from kvstore.cluster.protocol.messages import (
     Unfit,
     is_harmless,
 )
-from kvstore.cluster.requests import (
-    ALWAYS,
-    Condition,
-    Fence,
-    FencedReadOutcome,
-    ListOutcome,
-    ListRequest,
-    ReadRequest,
-    WriteOutcome,
-    WriteOutcomes,
-    WriteRequest,
-)
-from kvstore.cluster.tasks import Tasks
+from kvstore.cluster.runtime.tasks import Tasks
 from kvstore.storage.ballot import NONE
 from kvstore.storage.group_commit import GroupCommit
 from kvstore.storage.record import Record

@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 from kvstore.addresses import parse_address, parse_members
-from kvstore.cluster.membership.peer_memory import PEERS, PeerMemory
+from kvstore.cluster.membership.peer_history import PEERS, PeerMemory
 from kvstore.cluster.membership.topology import Member, encode_topology, form
-from kvstore.cluster.repair.amnesia.verification import PLACE, RECOVERY
-from kvstore.cluster.repair.hash_trees import HashTrees, digest
+from kvstore.cluster.recovery.startup_check import PLACE, RECOVERY
+from kvstore.cluster.replica.hash_trees import HashTrees, digest
 from kvstore.config import NodeConfig
 from kvstore.node.belonging import TOPOLOGY, known_topology
 from kvstore.storage.engine import Batch, FolderUnusable

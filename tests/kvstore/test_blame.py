@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from kvstore.cluster.link.span_recorder import FORWARD, Wait
 from kvstore.cluster.protocol.trace_messages import Cause
-from kvstore.cluster.tracing.blame import Share, critical_path, node_to_blame
-from kvstore.cluster.tracing.recorder import FORWARD, Wait
+from kvstore.cluster.tracing.attribution import Share, critical_path, node_to_blame
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvstore.addresses import parse_address, parse_members, parse_name
-from kvstore.cluster.levels import Level
+from kvstore.cluster.model.consistency import Level
 from kvstore.config import (
     Address,
     ConfigError,

@@ -1,9 +1,9 @@
-"""A register in memory: it keeps the contract of cluster/locks/register.py, and fails as real ones do when told to."""
+"""A register in memory: it keeps the contract of cluster/model/locks/register.py, and fails as real ones do when told to."""
 
 from __future__ import annotations
 
-from kvstore.cluster.clock import Clock
-from kvstore.cluster.locks.register import Changed, Function, MayBeChanged, NotChanged
+from kvstore.cluster.model.locks.register import Changed, Function, MayBeChanged, NotChanged
+from kvstore.cluster.runtime.clock import Clock
 
 
 class FakeClock:

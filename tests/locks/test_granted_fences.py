@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvstore.cluster.locks.lock_state import RECENT_MAX, LockState, Wish, acquired, decode, encode, released
+from kvstore.cluster.model.locks.state import RECENT_MAX, LockState, Wish, acquired, decode, encode, released
 
 
 def granted(count: int) -> tuple[LockState, list[int]]:

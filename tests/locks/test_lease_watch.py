@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from kvstore.cluster.locks import lease_watch
-from kvstore.cluster.locks.lease_watch import RATE_MARGIN, LeaseWatch
-from kvstore.cluster.locks.lock_state import Grant, LockState
+from kvstore.cluster.model.locks import lease_tracker
+from kvstore.cluster.model.locks.lease_tracker import RATE_MARGIN, LeaseWatch
+from kvstore.cluster.model.locks.state import Grant, LockState
 from tests.locks.memory_register import FakeClock
 
 KEY = b"k"
@@ -115,7 +115,7 @@ def test_what_others_have_seen_counts_from_when_it_was_told(clock: FakeClock, wa
 def test_of_too_many_locks_those_seen_last_are_remembered(
     clock: FakeClock, watch: LeaseWatch, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(lease_watch, "LOCKS_MAX", 2)
+    monkeypatch.setattr(lease_tracker, "LOCKS_MAX", 2)
     for key in (b"a", b"b", b"a", b"c"):
         watch.saw(key, held((1, 0, 1)))
     clock.pass_s(2)

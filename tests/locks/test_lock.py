@@ -14,10 +14,10 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
-from kvstore.cluster.locks.lease_watch import RATE_MARGIN, LeaseWatch
-from kvstore.cluster.locks.lock import Lock
-from kvstore.cluster.locks.lock_state import LockState, Wish, decode
-from kvstore.cluster.locks.register import MayBeChanged, NotChanged
+from kvstore.cluster.model.locks.lease_tracker import RATE_MARGIN, LeaseWatch
+from kvstore.cluster.model.locks.lock import Lock
+from kvstore.cluster.model.locks.register import MayBeChanged, NotChanged
+from kvstore.cluster.model.locks.state import LockState, Wish, decode
 from tests.coordination.virtual_time import VirtualTimeLoop
 from tests.locks.memory_register import FakeClock, MemoryRegister
 

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvstore.cluster.locks.lock_state import (
+from kvstore.cluster.model.locks.state import (
     Grant,
     LockState,
     Wish,

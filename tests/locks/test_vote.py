@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from kvstore.cluster.locks.register import MayBeChanged, NotChanged
-from kvstore.cluster.locks.vote import Proposal, Vote, vote_key
+from kvstore.cluster.model.locks.register import MayBeChanged, NotChanged
+from kvstore.cluster.model.locks.vote import Proposal, Vote, vote_key
 from tests.locks.memory_register import FakeClock, MemoryRegister
 
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from heapq import heappop, heappush
 from math import inf
 
-from kvstore.cluster.pressure.admission import Admission
+from kvstore.cluster.admission.controller import Admission
 
 
 @dataclass

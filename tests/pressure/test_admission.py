@@ -6,7 +6,7 @@ import pytest
 from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 
-from kvstore.cluster.pressure.admission import (
+from kvstore.cluster.admission.controller import (
     BURST,
     BYTES_MIN,
     COUNT_MIN,

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvstore.cluster.pressure.expectation import FADING, FADING_S, GROUP, Expectation
+from kvstore.cluster.admission.latency_estimator import FADING, FADING_S, GROUP, Expectation
 
 WAITS_S = st.floats(0.001, 10.0)
 COUNTS = st.integers(0, 5_000)

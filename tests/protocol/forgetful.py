@@ -12,14 +12,14 @@ from typing import Any
 
 import msgspec
 
+from kvstore.cluster.model.changes import SETTLE
 from kvstore.cluster.protocol.acceptor import newest
-from kvstore.cluster.protocol.changes import SETTLE
 from kvstore.cluster.protocol.messages import Answer, Held, Outcome, Read, Request, Unfit
 from kvstore.cluster.protocol.prepared import PreparedBallots
 from kvstore.cluster.protocol.proposer import Refuted
 from kvstore.cluster.protocol.repair_messages import Inventoried, Inventory, PromiseRaised, RaisePromise
 from kvstore.cluster.protocol.steps import Answers, Ask, Pause, Propose
-from kvstore.cluster.repair.amnesia.findings import Copy, compare, copies_of
+from kvstore.cluster.recovery.plan import Copy, compare, copies_of
 from kvstore.storage.ballot import NONE, SLOT_BITS
 from kvstore.storage.engine import Row
 from kvstore.storage.fences import digest_of

@@ -21,17 +21,17 @@ from dataclasses import dataclass, field
 from random import Random
 from typing import Any
 
-from kvstore.cluster.levels import majority
 from kvstore.cluster.membership.topology import Move, Phase, Topology
+from kvstore.cluster.model.changes import RENEW, Put, is_plain_put
+from kvstore.cluster.model.consistency import majority
+from kvstore.cluster.model.requests import ALWAYS, Condition, ConditionKind
 from kvstore.cluster.protocol.acceptor import Acceptor
-from kvstore.cluster.protocol.changes import RENEW, Put, is_plain_put
 from kvstore.cluster.protocol.messages import Accept, Change, Held, Prepare, Read, Refused, WrongEpoch
 from kvstore.cluster.protocol.prepared import PreparedBallots
 from kvstore.cluster.protocol.proposer import Chosen, Proposer, Refuted, accept_after_promises
 from kvstore.cluster.protocol.quorum import Quorum, Verdict, Votes, quorum_of
 from kvstore.cluster.protocol.reader import Agreed, StrongRead
 from kvstore.cluster.protocol.steps import Answers, Ask, Pause
-from kvstore.cluster.requests import ALWAYS, Condition, ConditionKind
 from kvstore.storage.ballot import NONE, SLOT_BITS
 from kvstore.storage.record import Record, ReplicaState
 from tests.protocol.linearizable import Call

@@ -18,17 +18,17 @@ from dataclasses import dataclass, field
 from random import Random
 from types import SimpleNamespace
 
-from kvstore.cluster.ballot_clock import BallotClock
 from kvstore.cluster.coordination.writing.unprepared import UnpreparedPuts
+from kvstore.cluster.model.changes import Put, is_unconditional_put
+from kvstore.cluster.model.operations import Add, Edit, Edited, Set
+from kvstore.cluster.model.requests import Condition, ConditionKind, Written
 from kvstore.cluster.protocol import retries
 from kvstore.cluster.protocol.acceptor import Acceptor, newest
-from kvstore.cluster.protocol.changes import Put, is_unconditional_put
-from kvstore.cluster.protocol.edits import Add, Edit, Edited, Set
 from kvstore.cluster.protocol.messages import Accept, Held, Lost, Prepare, Read
 from kvstore.cluster.protocol.prepared import PreparedBallots
 from kvstore.cluster.protocol.proposer import Proposer, Uncertain, accept_after_promises, straight_accept
 from kvstore.cluster.protocol.steps import Pause
-from kvstore.cluster.requests import Condition, ConditionKind, Written
+from kvstore.cluster.runtime.ballot_clock import BallotClock
 from kvstore.storage.ballot import EPOCH_MS, NONE, unix_ms_of
 from kvstore.storage.record import ReplicaState
 from kvstore.storage.request_log import RequestId

@@ -7,13 +7,13 @@ from itertools import count
 
 import pytest
 
+from kvstore.cluster.model.changes import RENEW, SETTLE, Merge, Put, Settle
+from kvstore.cluster.model.requests import FENCES_MAX, Condition, ConditionKind, Conflict, Fence
 from kvstore.cluster.protocol.acceptor import Acceptor
-from kvstore.cluster.protocol.changes import RENEW, SETTLE, Merge, Put, Settle
 from kvstore.cluster.protocol.messages import Accept, Accepted, Change, Held, Prepare, Promised, Read, Refused
 from kvstore.cluster.protocol.prepared import PreparedBallots
 from kvstore.cluster.protocol.proposer import Chosen, Proposer, Refuted
 from kvstore.cluster.protocol.steps import Ask
-from kvstore.cluster.requests import FENCES_MAX, Condition, ConditionKind, Conflict, Fence
 from kvstore.storage.ballot import NONE
 from kvstore.storage.fences import digest_of, joined
 from kvstore.storage.record import Record, ReplicaState

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
+from kvstore.cluster.model.changes import Merge, Put
 from kvstore.cluster.protocol.acceptor import Acceptor
-from kvstore.cluster.protocol.changes import Merge, Put
 from kvstore.cluster.protocol.messages import Accept, Accepted, Change, Prepare, Promised, Refused, Settled
 from kvstore.cluster.protocol.prepared import PreparedBallots
 from kvstore.cluster.protocol.proposer import Proposer, Refuted, Uncertain

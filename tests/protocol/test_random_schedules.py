@@ -10,8 +10,8 @@ from dataclasses import replace
 import msgspec
 import pytest
 
+from kvstore.cluster.model.changes import Put, Settle
 from kvstore.cluster.protocol.acceptor import Acceptor, Decision
-from kvstore.cluster.protocol.changes import Put, Settle
 from kvstore.cluster.protocol.messages import Accept, Accepted, Answer, Refused
 from kvstore.cluster.protocol.prepared import Prepared, PreparedBallots
 from kvstore.cluster.protocol.proposer import Proposer, Refuted

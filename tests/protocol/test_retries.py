@@ -6,12 +6,12 @@ from itertools import count
 
 import pytest
 
-from kvstore.cluster.protocol.changes import Put
+from kvstore.cluster.model.changes import Put
+from kvstore.cluster.model.requests import Condition, ConditionKind
 from kvstore.cluster.protocol.messages import Accept, Lost, Prepare, Promised, Refused
 from kvstore.cluster.protocol.prepared import PreparedBallots
 from kvstore.cluster.protocol.proposer import Proposer, Uncertain
 from kvstore.cluster.protocol.steps import Ask, Pause
-from kvstore.cluster.requests import Condition, ConditionKind
 from kvstore.storage.record import Record
 
 

@@ -6,8 +6,8 @@ from dataclasses import replace
 
 import pytest
 
+from kvstore.cluster.model.changes import Compute, Merge, Put, Settle, is_plain_put
 from kvstore.cluster.protocol.acceptor import Acceptor
-from kvstore.cluster.protocol.changes import Compute, Merge, Put, Settle, is_plain_put
 from kvstore.cluster.protocol.messages import Accept, Accepted, Answer, Change, Lost, Prepare
 from kvstore.cluster.protocol.prepared import Prepared, Summary, prepared_from, summary_of
 from kvstore.cluster.protocol.proposer import (

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
+from kvstore.cluster.model.requests import ALWAYS
 from kvstore.cluster.protocol.intents import Attempt, Decide, Decision, Unlock
-from kvstore.cluster.requests import ALWAYS
-from kvstore.cluster.transactions import groups, transaction
+from kvstore.cluster.transactions import transaction, write_batcher
 from kvstore.cluster.transactions.transaction import Propose, Transaction
 from tests.protocol.transactions import World
 
@@ -55,7 +55,7 @@ MISTAKES = {
         lambda self, ballot: _record(replace(self, is_needed=False), ballot),
     ),
     "a late prepare counts as committed": (Unlock, "commits", lambda self, intent: bool(self.committed)),
-    "a group goes over a verdict": (groups, "EMPTY", ALWAYS),
+    "a group goes over a verdict": (write_batcher, "EMPTY", ALWAYS),
     "a commit may come at any time": (Decide, "is_too_late", lambda self, ballot: False),
     "an abort is not noted": (Decide, "apply", lambda self, base, ballot: self.verdict and _decide(self, base, ballot)),
 }

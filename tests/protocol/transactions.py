@@ -15,14 +15,14 @@ from random import Random
 from types import coroutine
 from typing import Any
 
-from kvstore.cluster.protocol.changes import SETTLE
-from kvstore.cluster.protocol.edits import Append, Edit, Get
+from kvstore.cluster.model.changes import SETTLE
+from kvstore.cluster.model.operations import Append, Edit, Get
+from kvstore.cluster.model.requests import Unknown
 from kvstore.cluster.protocol.intents import Attempt, Close, TransactionStep, intent_of
 from kvstore.cluster.protocol.messages import Settled
-from kvstore.cluster.requests import Unknown
 from kvstore.cluster.transactions import transaction
-from kvstore.cluster.transactions.groups import Group, Member
 from kvstore.cluster.transactions.outcomes import Ended, Once, TransactionRequest
+from kvstore.cluster.transactions.write_batcher import Group, Member
 from kvstore.storage.ballot import EPOCH_MS, ballot_of
 from kvstore.storage.record import Record
 

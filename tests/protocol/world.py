@@ -18,8 +18,9 @@ from dataclasses import dataclass, field
 from random import Random
 from typing import Any
 
+from kvstore.cluster.model.changes import RENEW, Merge, Put, Settle
+from kvstore.cluster.model.requests import ALWAYS, Condition, ConditionKind, Fence, Unavailable, Unknown, Written
 from kvstore.cluster.protocol.acceptor import Acceptor, Decision
-from kvstore.cluster.protocol.changes import RENEW, Merge, Put, Settle
 from kvstore.cluster.protocol.messages import (
     Accept,
     Accepted,
@@ -39,9 +40,8 @@ from kvstore.cluster.protocol.quorum import Quorum, Verdict
 from kvstore.cluster.protocol.reader import Agreed, StrongRead
 from kvstore.cluster.protocol.steps import Answers, Ask, Pause, Propose
 from kvstore.cluster.protocol.weak_write import Taken, WeakWrite
-from kvstore.cluster.repair.floors.criterion import holds_back
-from kvstore.cluster.replica.gates import Gates
-from kvstore.cluster.requests import ALWAYS, Condition, ConditionKind, Fence, Unavailable, Unknown, Written
+from kvstore.cluster.repair.tombstone_gc.safe_watermark import holds_back
+from kvstore.cluster.replica.barriers import Gates
 from kvstore.storage.ballot import NONE, SLOT_BITS
 from kvstore.storage.record import Record, ReplicaState
 from tests.protocol.linearizable import EXPIRES, Call

@@ -6,7 +6,7 @@ from collections import defaultdict
 from itertools import count
 from typing import TYPE_CHECKING
 
-from kvstore.cluster.locks.vote import Voted
+from kvstore.cluster.model.locks.vote import Voted
 from kvstore.storage.fences import joined
 from kvstore.verify.checkers import registers
 from kvstore.verify.verdict import Verdict

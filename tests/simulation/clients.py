@@ -13,14 +13,12 @@ from typing import TYPE_CHECKING, Any
 from msgspec.structs import replace
 
 from kvstore.client.over_http.request_ids import Series
-from kvstore.cluster.coordination.drive import SWEEP_S
-from kvstore.cluster.levels import Level, majority
-from kvstore.cluster.locks.lock_state import Wish, token_digest
-from kvstore.cluster.locks.outcomes import LockGranted, LockLost
-from kvstore.cluster.locks.vote import Decision, Proposal, Voted
-from kvstore.cluster.node import ClusterNode
-from kvstore.cluster.protocol.intents import Applied
-from kvstore.cluster.requests import (
+from kvstore.cluster.coordination.driver import SWEEP_S
+from kvstore.cluster.model.consistency import Level, majority
+from kvstore.cluster.model.locks.outcomes import LockGranted, LockLost
+from kvstore.cluster.model.locks.state import Wish, token_digest
+from kvstore.cluster.model.locks.vote import Decision, Proposal, Voted
+from kvstore.cluster.model.requests import (
     ALWAYS,
     BadFence,
     Condition,
@@ -40,6 +38,8 @@ from kvstore.cluster.requests import (
     WriteRequest,
     Written,
 )
+from kvstore.cluster.node import ClusterNode
+from kvstore.cluster.protocol.intents import Applied
 from kvstore.cluster.transactions.outcomes import Ended
 from kvstore.storage.request_log import RequestId
 from tests.simulation.journal import Operation, Violation

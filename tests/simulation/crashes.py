@@ -17,10 +17,10 @@ from zlib import crc32
 from kvstore.cluster.membership.epochs import begun
 from kvstore.cluster.membership.steps import Join, Leave, Replace, Step
 from kvstore.cluster.membership.topology import Member, Phase, Topology, decode_topology
-from kvstore.cluster.moving.entering import TOPOLOGY
-from kvstore.cluster.moving.register import CELL, _cell_of, _decode_votes
-from kvstore.cluster.moving.stream import STREAMED
-from kvstore.cluster.tasks import until
+from kvstore.cluster.rebalancing.epoch_metadata import TOPOLOGY
+from kvstore.cluster.rebalancing.stream import STREAMED
+from kvstore.cluster.rebalancing.topology_register import CELL, _cell_of, _decode_votes
+from kvstore.cluster.runtime.tasks import until
 from kvstore.storage.engine import Batch
 from tests.simulation.campaign import VIOLATED
 from tests.simulation.journal import Violation

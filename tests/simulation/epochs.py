@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from math import inf
 
 from kvstore.cluster.membership.topology import Move, Phase, Topology
-from kvstore.cluster.moving.outcomes import Plan, Progress
+from kvstore.cluster.rebalancing.outcomes import Plan, Progress
 from kvstore.storage.keyspace import partition_of
 from tests.simulation.journal import Violation
 

@@ -18,19 +18,19 @@ from unittest.mock import patch
 
 from msgspec import structs
 
-from kvstore.cluster.ballot_clock import BallotClock
 from kvstore.cluster.coordination.coordinator import _Reading
+from kvstore.cluster.coordination.hints import Hints
 from kvstore.cluster.coordination.writing.batch import Batch, tell
 from kvstore.cluster.coordination.writing.forwarding import Forwarding
 from kvstore.cluster.coordination.writing.primary import Primary
 from kvstore.cluster.coordination.writing.unprepared import UnpreparedPuts
-from kvstore.cluster.locks.lock_state import LockState, acquired, released
 from kvstore.cluster.membership.epochs import turned_back
 from kvstore.cluster.membership.topology import Move, Phase, Topology
-from kvstore.cluster.moving.register import Cell, TopologyRegister
+from kvstore.cluster.model.changes import Merge, Put
+from kvstore.cluster.model.locks.state import LockState, acquired, released
+from kvstore.cluster.model.requests import Unavailable
 from kvstore.cluster.protocol import retries
 from kvstore.cluster.protocol.acceptor import Acceptor, newest
-from kvstore.cluster.protocol.changes import Merge, Put
 from kvstore.cluster.protocol.intents import Attempt, Decision, Lock, Unlock, decision_of
 from kvstore.cluster.protocol.messages import Accept, Accepted, Answer, Lost
 from kvstore.cluster.protocol.prepared import Prepared, PreparedBallots, prepared_from
@@ -38,17 +38,17 @@ from kvstore.cluster.protocol.proposer import Proposer
 from kvstore.cluster.protocol.quorum import Joint
 from kvstore.cluster.protocol.reader import Agreed, StrongRead
 from kvstore.cluster.protocol.steps import Answers
-from kvstore.cluster.repair.amnesia.recollection import Recollection
-from kvstore.cluster.repair.amnesia.verification import Verification
-from kvstore.cluster.repair.floors.raising import Floors
-from kvstore.cluster.repair.hints import Hints
+from kvstore.cluster.rebalancing.topology_register import Cell, TopologyRegister
+from kvstore.cluster.recovery.startup_check import Verification
+from kvstore.cluster.recovery.state_loss import Recollection
+from kvstore.cluster.repair.tombstone_gc.collector import Floors
 from kvstore.cluster.replica.key_filter import KeyFilter
+from kvstore.cluster.replica.partition_operations import WholePartitions
 from kvstore.cluster.replica.replica import Replica
-from kvstore.cluster.replica.whole_partitions import WholePartitions
-from kvstore.cluster.requests import Unavailable
+from kvstore.cluster.runtime.ballot_clock import BallotClock
 from kvstore.cluster.transactions.outcomes import TransactionRequest
+from kvstore.cluster.transactions.service import DECISIONS, Transactions
 from kvstore.cluster.transactions.transaction import Check, Propose, Transaction
-from kvstore.cluster.transactions.transactions import DECISIONS, Transactions
 from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record, ReplicaState
 from tests.simulation import coordinators, scenes, weak_races
@@ -489,7 +489,7 @@ FAULTS = (
         "touch-supersedes-weak-write",
         "a touch keeps the origin of the value that it renews",
         "a touch brings back a value that a weak write has replaced",
-        lambda: [patch("kvstore.cluster.protocol.edits.only_touch", lambda _: False)],
+        lambda: [patch("kvstore.cluster.model.operations.only_touch", lambda _: False)],
         scenes.UNCOMPARED,
         weak_races.touch_while_the_only_copy_is_away,
     ),
@@ -572,8 +572,8 @@ FAULTS = (
         "a lock's fence outlives its release, and grows with time",
         "a later holder has a lower fence",
         lambda: [
-            patch("kvstore.cluster.locks.lock.released", _released_with_its_fence),
-            patch("kvstore.cluster.locks.lock.acquired", _acquired_by_counting),
+            patch("kvstore.cluster.model.locks.lock.released", _released_with_its_fence),
+            patch("kvstore.cluster.model.locks.lock.acquired", _acquired_by_counting),
         ],
         _LOCKS,
     ),
@@ -581,14 +581,14 @@ FAULTS = (
         "lease-broken-early",
         "a grant is watched for its whole lease before it is taken over",
         "two hold one lock",
-        lambda: [patch("kvstore.cluster.locks.lease_watch._ends", _ends_early)],
+        lambda: [patch("kvstore.cluster.model.locks.lease_tracker._ends", _ends_early)],
         _LOCKS,
     ),
     Fault(
         "fence-not-looked-at",
         "a key refuses what comes under a lower fence than it has seen",
         "a late holder writes over the work of the next one",
-        lambda: [patch("kvstore.cluster.protocol.changes.highest_seen", _sees_no_higher_fence)],
+        lambda: [patch("kvstore.cluster.model.changes.highest_seen", _sees_no_higher_fence)],
         _LOCKS,
     ),
     Fault(
@@ -603,7 +603,7 @@ FAULTS = (
         "vote-before-the-stream-is-whole",
         "the new replicas alone count only once they have all",
         "keys are gone",
-        lambda: [patch("kvstore.cluster.moving.readiness.is_streamed", lambda *_: True)],
+        lambda: [patch("kvstore.cluster.rebalancing.readiness.is_streamed", lambda *_: True)],
         _MOVING,
     ),
     Fault(

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from graphlib import CycleError, TopologicalSorter
 from itertools import pairwise
 
-from kvstore.cluster.protocol.edits import Add, Append, Edit, Failed, Get
+from kvstore.cluster.model.operations import Add, Append, Edit, Failed, Get
 from kvstore.cluster.protocol.intents import Applied
 from tests.simulation.journal import Operation, Violation, is_write
 

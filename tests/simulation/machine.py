@@ -17,7 +17,7 @@ from kvstore.cluster.link.frames import Home
 from kvstore.cluster.link.handshake import PROTOCOL_VERSION, Identity
 from kvstore.cluster.membership.topology import Member, Topology
 from kvstore.cluster.node import ClusterNode
-from kvstore.cluster.tasks import Tasks
+from kvstore.cluster.runtime.tasks import Tasks
 from kvstore.config import NodeConfig, load_config
 from kvstore.node.standing import Standing
 from kvstore.storage.engine import Batch, CommitFailed, DiskFull

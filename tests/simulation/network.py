@@ -23,12 +23,11 @@ from dataclasses import dataclass, field
 from random import Random
 from typing import Any, Protocol
 
-from kvstore.cluster.clock import Clock
 from kvstore.cluster.link import handshake
 from kvstore.cluster.link.connections import LOST_SENT, LOST_UNSENT, RETRY_S_MAX, RETRY_S_MIN, SILENCE_S_MAX, OnAnswer
+from kvstore.cluster.link.discovery import KNOCK_S
 from kvstore.cluster.link.frames import Home, Replies, Requests, decode_replies, decode_requests, encode
 from kvstore.cluster.link.handshake import Identity
-from kvstore.cluster.link.knocking import KNOCK_S
 from kvstore.cluster.membership.failure_detector import HEARTBEAT_INTERVAL_S, FailureDetector
 from kvstore.cluster.membership.topology import Member, Topology, encode_topology
 from kvstore.cluster.node import ClusterNode
@@ -47,7 +46,8 @@ from kvstore.cluster.protocol.messages import (
     WrongEpoch,
     has_more,
 )
-from kvstore.cluster.tasks import safely
+from kvstore.cluster.runtime.clock import Clock
+from kvstore.cluster.runtime.tasks import safely
 from tests.simulation.loop import Life, SimulationLoop
 from tests.simulation.trace import Trace
 
@@ -163,7 +163,7 @@ class Network:
     async def knock(
         self, address: str, port: int, identity: Identity, secret: bytes, waits_at: tuple[str, int] | None, tls: None
     ) -> Topology | str:
-        """In place of that of cluster/link/knocking.py."""
+        """In place of that of cluster/link/discovery.py."""
         source, host = host_of(identity.name), port - FIRST_PORT
         target = self.processes.get(host)
         if target is None:

@@ -7,10 +7,10 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 
 from kvstore.cluster.membership.steps import Balance, Join, Leave, Replace, Replicas, Step, Zone
-from kvstore.cluster.moving.admin import Admin
-from kvstore.cluster.moving.outcomes import ChangeError, Loss, Plan, Progress
 from kvstore.cluster.node import ClusterNode
-from kvstore.cluster.tasks import until
+from kvstore.cluster.rebalancing.admin import Admin
+from kvstore.cluster.rebalancing.outcomes import ChangeError, Loss, Plan, Progress
+from kvstore.cluster.runtime.tasks import until
 from tests.simulation.clients import Client
 from tests.simulation.machine import Machine
 from tests.simulation.network import host_of

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import asyncio
 
-from kvstore.cluster.levels import Level
 from kvstore.cluster.membership.steps import Join, Replace, Replicas
 from kvstore.cluster.membership.topology import Phase, Topology
-from kvstore.cluster.moving.stream import STREAMED
-from kvstore.cluster.protocol.changes import RENEW
-from kvstore.cluster.tasks import until
+from kvstore.cluster.model.changes import RENEW
+from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.rebalancing.stream import STREAMED
+from kvstore.cluster.runtime.tasks import until
 from tests.simulation.machine import Machine
 from tests.simulation.operators import Operator
 from tests.simulation.options import Options

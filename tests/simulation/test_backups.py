@@ -6,8 +6,8 @@ import pytest
 
 from kvstore.backup.pages import Settling
 from kvstore.cluster.protocol.intents import intent_of
-from kvstore.cluster.snapshots.cuts import Cut
-from kvstore.cluster.snapshots.entries import Entry
+from kvstore.cluster.protocol.snapshot_entries import Entry
+from kvstore.cluster.snapshots.preimages import Cut
 from tests.simulation.journal import Violation
 from tests.simulation.options import Options
 from tests.simulation.world import run_seed

@@ -8,9 +8,9 @@ from functools import partial
 
 import pytest
 
+from kvstore.cluster.model.operations import Add, Edit
 from kvstore.cluster.protocol import intents
-from kvstore.cluster.protocol.edits import Add, Edit
-from kvstore.cluster.transactions import transactions
+from kvstore.cluster.transactions import service
 from kvstore.cluster.transactions.outcomes import Ended, TransactionRequest
 from tests.simulation.coordinators import END_S, FATES, QUIET, STEPS, block_nobody, fail
 from tests.simulation.ledger import LOGS
@@ -75,7 +75,7 @@ def test_decisions_that_were_left_open_are_closed_and_purged(monkeypatch: pytest
 
     async def script(world: World) -> None:
         def decisions() -> list[bytes]:
-            return [key for one in world.machines for key in one.folder.states if transactions.DECISIONS in key]
+            return [key for one in world.machines for key in one.folder.states if service.DECISIONS in key]
 
         for step in range(1, STEPS):
             await fail(world, world.machines[step % 3], "restarted", step)

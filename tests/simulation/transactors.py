@@ -10,14 +10,23 @@ from typing import Any
 from msgspec.structs import replace
 
 from kvstore.backup.pages import Settling
-from kvstore.cluster.levels import Level, majority
+from kvstore.cluster.model.consistency import Level, majority
+from kvstore.cluster.model.operations import Add, Append, Edit, Edited, Failed, Get, Set
+from kvstore.cluster.model.requests import (
+    ALWAYS,
+    Condition,
+    ConditionKind,
+    Found,
+    ReadRequest,
+    Unavailable,
+    Unknown,
+    Written,
+)
 from kvstore.cluster.node import ClusterNode
-from kvstore.cluster.protocol.edits import Add, Append, Edit, Edited, Failed, Get, Set
 from kvstore.cluster.protocol.intents import Applied
-from kvstore.cluster.requests import ALWAYS, Condition, ConditionKind, Found, ReadRequest, Unavailable, Unknown, Written
-from kvstore.cluster.snapshots.asking import Refusal
-from kvstore.cluster.snapshots.entries import Entry
-from kvstore.cluster.snapshots.snapshots import ANSWER_S, Snapshot
+from kvstore.cluster.protocol.snapshot_entries import Entry
+from kvstore.cluster.snapshots.broadcast import Refusal
+from kvstore.cluster.snapshots.service import ANSWER_S, Snapshot
 from kvstore.cluster.transactions.outcomes import Ended, NameReused, NotYetSupported, Once, TransactionRequest
 from tests.simulation.clients import BURST_MAX, Client, Holder, text_of
 from tests.simulation.journal import Operation, Violation

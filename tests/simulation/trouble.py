@@ -11,9 +11,9 @@ from collections.abc import Awaitable, Callable
 from random import Random
 from typing import TYPE_CHECKING
 
-from kvstore.cluster.levels import Level, majority
-from kvstore.cluster.membership.peer_memory import PEERS, PeerMemory
-from kvstore.cluster.requests import WriteRequest
+from kvstore.cluster.membership.peer_history import PEERS, PeerMemory
+from kvstore.cluster.model.consistency import Level, majority
+from kvstore.cluster.model.requests import WriteRequest
 from tests.simulation.machine import PLENTY_BYTES, RESERVE_BYTES, Machine, Process
 from tests.storage.memory_engine import MemoryFolder
 

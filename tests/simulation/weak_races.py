@@ -10,10 +10,10 @@ import asyncio
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from kvstore.cluster.levels import Level, majority
-from kvstore.cluster.protocol.edits import Append, Edit, Set, Touch
+from kvstore.cluster.model.consistency import Level, majority
+from kvstore.cluster.model.operations import Append, Edit, Set, Touch
+from kvstore.cluster.model.requests import Condition, ConditionKind, WriteRequest, Written
 from kvstore.cluster.protocol.intents import intent_of
-from kvstore.cluster.requests import Condition, ConditionKind, WriteRequest, Written
 from kvstore.cluster.transactions.outcomes import TransactionRequest
 from tests.simulation.clients import Client
 from tests.simulation.journal import Operation, Violation

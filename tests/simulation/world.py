@@ -27,11 +27,11 @@ from unittest.mock import patch
 import structlog
 from msgspec import structs
 
-from kvstore.cluster.membership.fitness import Bar
+from kvstore.cluster.membership.health import Bar
 from kvstore.cluster.membership.topology import Topology, form
 from kvstore.cluster.protocol.intents import DECISION_TYPE, Applied, decision_of, intent_of
 from kvstore.cluster.protocol.messages import Accept, AcceptMany, Request, UnderEpoch
-from kvstore.cluster.transactions import precedence
+from kvstore.cluster.transactions import priority_lock
 from kvstore.storage.ballot import NONE
 from kvstore.storage.engine import Batch
 from kvstore.storage.keyspace import partition_of
@@ -413,14 +413,18 @@ def run_seed(seed: int, options: Options | None = None, *, tells: bool = False, 
         structlog.configure(processors=[world.logged], cache_logger_on_first_use=False)
         stack.enter_context(patch("kvstore.node.joining.knock", world.network.knock))
         stack.enter_context(patch("kvstore.node.joining._peers_told_at", _nobody_speaks_http))
-        stack.enter_context(patch("kvstore.cluster.moving.pace.STEP_ROWS", 2))  # so that few keys are many steps
-        stack.enter_context(patch("kvstore.cluster.moving.stream.LISTED_PER_STEP", 1))
-        stack.enter_context(patch("kvstore.cluster.transactions.transactions.SWEEP_EVERY_S", options.sweep_every_s))
-        stack.enter_context(patch.object(precedence, "IN_ORDER_KEYS_MAX", options.in_order_keys_max))
+        stack.enter_context(
+            patch("kvstore.cluster.rebalancing.throttle.STEP_ROWS", 2)
+        )  # so that few keys are many steps
+        stack.enter_context(patch("kvstore.cluster.rebalancing.stream.LISTED_PER_STEP", 1))
+        stack.enter_context(patch("kvstore.cluster.transactions.service.SWEEP_EVERY_S", options.sweep_every_s))
+        stack.enter_context(patch.object(priority_lock, "IN_ORDER_KEYS_MAX", options.in_order_keys_max))
         if options.hasty_floors:
-            stack.enter_context(patch("kvstore.cluster.repair.floors.raising.PASS_S", 1.0))
-            stack.enter_context(patch("kvstore.cluster.repair.floors.raising.ASK_OTHERS_EVERY", 3))
-            stack.enter_context(patch("kvstore.cluster.repair.floors.raising.shortest_purge_after_s", lambda _: 0.0))
+            stack.enter_context(patch("kvstore.cluster.repair.tombstone_gc.collector.PASS_S", 1.0))
+            stack.enter_context(patch("kvstore.cluster.repair.tombstone_gc.collector.ASK_OTHERS_EVERY", 3))
+            stack.enter_context(
+                patch("kvstore.cluster.repair.tombstone_gc.collector.shortest_purge_after_s", lambda _: 0.0)
+            )
         was_collecting = gc.isenabled()
         gc.disable()  # it would end forgotten coroutines at moments of its own
         try:

@@ -10,7 +10,7 @@ import signal
 import sys
 from pathlib import Path
 
-from kvstore.cluster.repair.hash_trees import HashTrees, digest
+from kvstore.cluster.replica.hash_trees import HashTrees, digest
 from kvstore.storage import (
     Batch,
     CommitFailed,

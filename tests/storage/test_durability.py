@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.cluster.repair.hash_trees import HashTrees, digest
+from kvstore.cluster.replica.hash_trees import HashTrees, digest
 from kvstore.storage import CommitFailed, FolderLocked, ReplicaState, SqliteEngine
 from kvstore.storage.keyspace import hash_of
 from tests.storage.children import KEYS_PER_BATCH, PARTITIONS, batch_number, hints_of

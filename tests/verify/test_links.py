@@ -12,7 +12,7 @@ import pytest
 from kvstore.addresses import Address
 from kvstore.cluster.link.frames import Requests, decode_requests, encode
 from kvstore.cluster.link.handshake import Hello, Identity, encode_greeting
-from kvstore.cluster.protocol.changes import Settle
+from kvstore.cluster.model.changes import Settle
 from kvstore.cluster.protocol.messages import Forward, Prepare, Read
 from kvstore.verify.faults.links import Links, Post, repeatable
 from tests.cluster.ports import PortBlock

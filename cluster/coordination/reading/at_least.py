@@ -14,12 +14,12 @@ import asyncio
 from msgspec.structs import replace
 
 from kvstore.cluster.coordination.coordinator import Coordinator
-from kvstore.cluster.levels import Level
+from kvstore.cluster.coordination.services import Parts
 from kvstore.cluster.link.transport import ask
+from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.model.requests import Found, ReadOutcome, ReadRequest, Unavailable, VersionMissing
 from kvstore.cluster.protocol.messages import Held, Prepare, Read, Refused
-from kvstore.cluster.repair.parts import Parts
-from kvstore.cluster.requests import Found, ReadOutcome, ReadRequest, Unavailable, VersionMissing
-from kvstore.cluster.snapshots.entries import RESTORE_KEY, Mark
+from kvstore.cluster.protocol.snapshot_entries import RESTORE_KEY, Mark
 from kvstore.storage.ballot import NONE, unix_ms_of, version_text
 
 ASK_S, PAUSE_S = 0.25, 0.02

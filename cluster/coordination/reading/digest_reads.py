@@ -13,9 +13,9 @@ from __future__ import annotations
 import asyncio
 from typing import Protocol
 
-from kvstore.cluster.coordination.drive import PATIENCE_S, Context, Watched
+from kvstore.cluster.coordination.driver import PATIENCE_S, Context, Watched
 from kvstore.cluster.protocol.messages import Answer, DigestRead, Digests
-from kvstore.cluster.tasks import safely
+from kvstore.cluster.runtime.tasks import safely
 from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record
 

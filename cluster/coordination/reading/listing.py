@@ -19,14 +19,11 @@ from collections.abc import Awaitable, Callable
 
 from msgspec.structs import replace
 
-from kvstore.cluster.byte_pool import in_chunks
-from kvstore.cluster.coordination.drive import PATIENCE_S, Context
+from kvstore.cluster.coordination.driver import PATIENCE_S, Context
 from kvstore.cluster.coordination.expiry import is_doubtful, is_expired
-from kvstore.cluster.levels import Level, fitted
 from kvstore.cluster.membership.topology import Topology
-from kvstore.cluster.protocol.messages import Answer, Scan, Scanned
-from kvstore.cluster.protocol.reader import shared_ballot
-from kvstore.cluster.requests import (
+from kvstore.cluster.model.consistency import Level, fitted
+from kvstore.cluster.model.requests import (
     Found,
     Listed,
     ListOutcome,
@@ -37,6 +34,9 @@ from kvstore.cluster.requests import (
     TimedOut,
     Unavailable,
 )
+from kvstore.cluster.protocol.messages import Answer, Scan, Scanned
+from kvstore.cluster.protocol.reader import shared_ballot
+from kvstore.cluster.runtime.byte_pool import in_chunks
 from kvstore.storage.ballot import NONE
 from kvstore.storage.engine import ScanEntry
 from kvstore.storage.record import is_intent

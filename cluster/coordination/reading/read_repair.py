@@ -9,9 +9,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 
-from kvstore.cluster.coordination.drive import Context
+from kvstore.cluster.coordination.driver import Context
 from kvstore.cluster.membership.topology import Topology
-from kvstore.cluster.protocol.changes import RENEW, Merge
+from kvstore.cluster.model.changes import RENEW, Merge
 from kvstore.cluster.protocol.messages import Accept, Answer, Held, Outcome, Read, Refused
 from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record

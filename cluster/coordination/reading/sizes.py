@@ -10,12 +10,12 @@ import asyncio
 from collections import Counter, defaultdict
 from collections.abc import Collection, Sequence
 
-from kvstore.cluster.coordination.drive import PATIENCE_S
+from kvstore.cluster.coordination.driver import PATIENCE_S
 from kvstore.cluster.coordination.reading.digest_reads import KEYS_MAX
+from kvstore.cluster.coordination.services import Parts
 from kvstore.cluster.link.transport import ask
 from kvstore.cluster.protocol.messages import DigestRead, Digests, Respond
-from kvstore.cluster.repair.parts import Parts
-from kvstore.cluster.tasks import settle
+from kvstore.cluster.runtime.tasks import settle
 from kvstore.storage.engine import ScanEntry, StorageError
 
 Entries = dict[bytes, ScanEntry]

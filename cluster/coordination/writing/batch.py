@@ -11,9 +11,9 @@ from typing import Any
 
 import msgspec
 
-from kvstore.cluster.protocol.changes import Compute
+from kvstore.cluster.model.changes import Compute
 from kvstore.cluster.protocol.messages import Change
-from kvstore.cluster.tasks import safely
+from kvstore.cluster.runtime.tasks import safely
 
 OnOutcomes = Callable[[Sequence[tuple[int, Any]]], None]
 """Told of those that have ended, by their places, until each was told of once. What is told is an Outcome, or, of a

@@ -29,14 +29,14 @@ from typing import cast
 
 from msgspec.structs import replace
 
-from kvstore.cluster.ballot_clock import ballot_below
 from kvstore.cluster.coordination.writing.batch import Batch, Write, by_itself, tell
+from kvstore.cluster.model.changes import SETTLE, Put, is_plain_put
+from kvstore.cluster.model.operations import Edit, only_touch
+from kvstore.cluster.model.requests import Condition, ConditionKind, Conflict, Unknown, Written
 from kvstore.cluster.protocol import retries
-from kvstore.cluster.protocol.changes import SETTLE, Put, is_plain_put
-from kvstore.cluster.protocol.edits import Edit, only_touch
 from kvstore.cluster.protocol.messages import Outcome, Settled
 from kvstore.cluster.protocol.prepared import Prepared
-from kvstore.cluster.requests import Condition, ConditionKind, Conflict, Unknown, Written
+from kvstore.cluster.runtime.ballot_clock import ballot_below
 from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record, is_intent
 

@@ -16,15 +16,16 @@ from typing import cast
 
 from msgspec.structs import replace
 
-from kvstore.cluster.clock import Clock
-from kvstore.cluster.coordination.drive import BUDGET_SHARE, PATIENCE_S, Context, Watched
+from kvstore.cluster.admission.controller import Admission
+from kvstore.cluster.coordination.driver import BUDGET_SHARE, PATIENCE_S, Context, Watched
 from kvstore.cluster.coordination.writing.batch import Batch, tell
 from kvstore.cluster.coordination.writing.primary import Primary
-from kvstore.cluster.membership.fitness import Fitness
+from kvstore.cluster.membership.health import Fitness
 from kvstore.cluster.membership.topology import Topology
-from kvstore.cluster.pressure.admission import Admission
-from kvstore.cluster.protocol.changes import Merge, Put
-from kvstore.cluster.protocol.edits import Edit, Edited
+from kvstore.cluster.model.changes import Merge, Put
+from kvstore.cluster.model.operations import Edit, Edited
+from kvstore.cluster.model.requests import Overloaded, Unavailable, Unknown, Written
+from kvstore.cluster.protocol.disk_full import change_needs_room
 from kvstore.cluster.protocol.intents import keeps_others_waiting
 from kvstore.cluster.protocol.messages import (
     Answer,
@@ -39,9 +40,8 @@ from kvstore.cluster.protocol.messages import (
     Unfit,
 )
 from kvstore.cluster.protocol.retries import request_of
-from kvstore.cluster.protocol.room import change_needs_room
-from kvstore.cluster.requests import Overloaded, Unavailable, Unknown, Written
-from kvstore.cluster.tasks import safely
+from kvstore.cluster.runtime.clock import Clock
+from kvstore.cluster.runtime.tasks import safely
 from kvstore.storage.keyspace import slices_of
 
 OfferToOthers = Callable[[Batch, Sequence[int], tuple[int, ...]], None]

@@ -11,9 +11,9 @@ from __future__ import annotations
 from collections import deque
 from itertools import islice
 
-from kvstore.cluster.coordination.drive import Watched
+from kvstore.cluster.coordination.driver import Watched
 from kvstore.cluster.coordination.writing.batch import Write, tell
-from kvstore.cluster.requests import Overloaded
+from kvstore.cluster.model.requests import Overloaded
 
 QUEUE_MAX = 1_000
 """Changes that wait for one key. At some hundred a second and key the last would wait longer than any timeout."""

@@ -27,19 +27,18 @@ from typing import cast
 
 import structlog
 
-from kvstore.cluster.coordination.drive import Context, Drive
+from kvstore.cluster.coordination.driver import Context, Drive
 from kvstore.cluster.coordination.writing.batch import Batch, Write, tell
+from kvstore.cluster.coordination.writing.cas_queue import Contests, contestant_in
 from kvstore.cluster.coordination.writing.coalescing import ROOM, coalesced, folded, logged_run, take_refused
-from kvstore.cluster.coordination.writing.company import Company
-from kvstore.cluster.coordination.writing.contests import Contests, contestant_in
+from kvstore.cluster.coordination.writing.contention import Company
+from kvstore.cluster.coordination.writing.intent_waiters import Lines
 from kvstore.cluster.coordination.writing.key_queue import KeyQueue
-from kvstore.cluster.coordination.writing.lines import Lines
 from kvstore.cluster.coordination.writing.rounds import Turn, messages_of, votes_of
 from kvstore.cluster.coordination.writing.strong_rounds import AcceptRound, ComparingPrepareRound, PrepareRound
 from kvstore.cluster.coordination.writing.unprepared import UnpreparedPuts
 from kvstore.cluster.membership.topology import Topology
-from kvstore.cluster.protocol import retries
-from kvstore.cluster.protocol.changes import (
+from kvstore.cluster.model.changes import (
     SETTLE,
     Compute,
     Computed,
@@ -49,7 +48,10 @@ from kvstore.cluster.protocol.changes import (
     is_plain_put,
     is_unconditional_put,
 )
-from kvstore.cluster.protocol.edits import Edit, Edited
+from kvstore.cluster.model.operations import Edit, Edited
+from kvstore.cluster.model.requests import Conflict, Overloaded, Unavailable, Unknown, Written
+from kvstore.cluster.protocol import retries
+from kvstore.cluster.protocol.extra_replication import Spread
 from kvstore.cluster.protocol.intents import Lock, Unlock, keeps_others_waiting
 from kvstore.cluster.protocol.messages import (
     Accept,
@@ -68,9 +70,7 @@ from kvstore.cluster.protocol.proposer import (
     accept_after_promises,
     straight_accept,
 )
-from kvstore.cluster.protocol.spread import Spread
-from kvstore.cluster.requests import Conflict, Overloaded, Unavailable, Unknown, Written
-from kvstore.cluster.tasks import safely
+from kvstore.cluster.runtime.tasks import safely
 from kvstore.storage.ballot import NONE, unix_ms_of
 from kvstore.storage.keyspace import partition_of
 from kvstore.storage.record import Record, ReplicaState, is_intent

@@ -16,9 +16,10 @@ import asyncio
 from collections.abc import Callable, Iterator, Sequence
 from typing import Generic, Protocol, TypeVar
 
-from kvstore.cluster.coordination.drive import Context, Watched
+from kvstore.cluster.coordination.driver import Context, Watched
 from kvstore.cluster.coordination.writing.batch import Write
 from kvstore.cluster.membership.topology import Topology, Voters
+from kvstore.cluster.protocol.disk_full import change_needs_room
 from kvstore.cluster.protocol.messages import (
     Accept,
     AcceptedMany,
@@ -29,8 +30,7 @@ from kvstore.cluster.protocol.messages import (
     PromisedMany,
 )
 from kvstore.cluster.protocol.quorum import Votes
-from kvstore.cluster.protocol.room import change_needs_room
-from kvstore.cluster.tasks import safely
+from kvstore.cluster.runtime.tasks import safely
 
 PATIENCE_S = 0.05
 """How long what one replica did not grant waits for the others: they answer in a fraction of that, or not soon."""

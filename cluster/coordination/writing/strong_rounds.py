@@ -9,15 +9,14 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Protocol, cast
 
-from kvstore.cluster.coordination.drive import Context
+from kvstore.cluster.coordination.driver import Context
 from kvstore.cluster.coordination.writing.batch import Batch, Write
-from kvstore.cluster.coordination.writing.company import Company
+from kvstore.cluster.coordination.writing.contention import Company
 from kvstore.cluster.coordination.writing.key_queue import KeyQueue
 from kvstore.cluster.coordination.writing.rounds import Round
 from kvstore.cluster.membership.topology import Topology
-from kvstore.cluster.protocol.changes import (
-    Put,
-)
+from kvstore.cluster.model.changes import Put
+from kvstore.cluster.model.requests import Unavailable, Unknown, Written
 from kvstore.cluster.protocol.messages import (
     Accept,
     AcceptMany,
@@ -31,8 +30,7 @@ from kvstore.cluster.protocol.proposer import (
     Chosen,
     accept_after_promises,
 )
-from kvstore.cluster.requests import Unavailable, Unknown, Written
-from kvstore.cluster.tasks import safely
+from kvstore.cluster.runtime.tasks import safely
 
 
 class Proposing(Protocol):

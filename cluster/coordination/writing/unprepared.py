@@ -13,10 +13,10 @@ from __future__ import annotations
 
 from collections import deque
 
-from kvstore.cluster.ballot_clock import BallotClock
 from kvstore.cluster.membership.topology import Topology
-from kvstore.cluster.protocol.changes import Put, is_unconditional_put
+from kvstore.cluster.model.changes import Put, is_unconditional_put
 from kvstore.cluster.protocol.retries import UNPREPARED_KEPT_MS
+from kvstore.cluster.runtime.ballot_clock import BallotClock
 from kvstore.storage.ballot import NONE, ballot_of, unix_ms_of
 from kvstore.storage.record import ReplicaState
 from kvstore.storage.request_log import RequestId

@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
-from kvstore.cluster.repair.hash_trees import LEAVES, digest
+from kvstore.cluster.replica.hash_trees import LEAVES, digest
 from kvstore.storage.ballot import NONE
 from kvstore.storage.engine import Row
 

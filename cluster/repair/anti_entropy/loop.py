@@ -13,14 +13,14 @@ from contextlib import AsyncExitStack
 
 import structlog
 
+from kvstore.cluster.coordination.services import Parts
 from kvstore.cluster.protocol.messages import Respond, Unfit
 from kvstore.cluster.protocol.repair_messages import PartitionRepaired, RepairPartition
-from kvstore.cluster.repair.anti_entropy.asking import Asking, Compare
-from kvstore.cluster.repair.anti_entropy.comparing import Comparing, Found, OnHigherFloor
-from kvstore.cluster.repair.anti_entropy.ledger import Ledger, Tally
-from kvstore.cluster.repair.anti_entropy.mending import SECOND_LOOK_S, Mending
-from kvstore.cluster.repair.parts import Parts
-from kvstore.cluster.tasks import safely
+from kvstore.cluster.repair.anti_entropy.comparison import Comparing, Found, OnHigherFloor
+from kvstore.cluster.repair.anti_entropy.peer_session import Asking, Compare
+from kvstore.cluster.repair.anti_entropy.reconciler import SECOND_LOOK_S, Mending
+from kvstore.cluster.repair.anti_entropy.stats import Ledger, Tally
+from kvstore.cluster.runtime.tasks import safely
 
 INTERVAL_S = 5.0
 """Between two comparisons with a peer, unless it is set."""

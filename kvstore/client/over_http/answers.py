@@ -28,7 +28,7 @@ from kvstore.client.values import (
     Value,
     Written,
 )
-from kvstore.cluster.clock import SystemClock
+from kvstore.cluster.runtime.clock import SystemClock
 from kvstore.durations import seconds_of
 from kvstore.errors import KIND_OF_CODE, KvstoreError, NotApplied, OutcomeUnknown, ReadFailed
 

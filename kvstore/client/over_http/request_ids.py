@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from msgspec import Struct
 
 from kvstore import request_ids
-from kvstore.cluster.clock import SystemClock
+from kvstore.cluster.runtime.clock import SystemClock
 
 SAMPLE_S_MAX = 1.0
 """The time in a slower response is too inexact to use."""

@@ -12,8 +12,8 @@ import pytest
 import kvstore
 from kvstore.client.asynchronous import AsyncClient
 from kvstore.client.over_http.nodes import Nodes, Request
-from kvstore.cluster.locks.lock_state import lock_key
-from kvstore.cluster.membership.placement import replica_set
+from kvstore.cluster.model.locks.state import lock_key
+from kvstore.cluster.model.placement import replica_set
 from kvstore.routing.table import LEARN_AFTER
 from kvstore.storage.keyspace import partition_of
 from tests.kvstore.client.misbehaving import (

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.client.asynchronous import AsyncClient
-from kvstore.cluster.clock import SystemClock
+from kvstore.cluster.runtime.clock import SystemClock
 from kvstore.embedded.file_store import FileStore
 
 Opened = Callable[[], Awaitable[AsyncClient]]

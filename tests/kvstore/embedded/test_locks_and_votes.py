@@ -10,7 +10,7 @@ import pytest
 import kvstore
 from kvstore import Fence
 from kvstore.client.asynchronous import AsyncClient
-from kvstore.cluster.locks.lock_state import Grant, LockState, token_digest
+from kvstore.cluster.model.locks.state import Grant, LockState, token_digest
 from kvstore.embedded import file_register
 from kvstore.embedded.file_register import Notes, era_of_host
 from kvstore.embedded.file_store import FileStore

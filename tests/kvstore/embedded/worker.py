@@ -24,7 +24,7 @@ from pathlib import Path
 from typing import Any
 
 import kvstore
-from kvstore.cluster.clock import SystemClock
+from kvstore.cluster.runtime.clock import SystemClock
 from kvstore.embedded.attempts import Attempts
 from kvstore.embedded.file_register import FileRegister
 from kvstore.storage.shared_file.file import SharedFile

@@ -13,15 +13,11 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from kvstore.cluster.clock import SystemClock
-from kvstore.cluster.coordination.reading.copies import Compared, ComparedPage
+from kvstore.cluster.coordination.reading.replica_inspector import Compared, ComparedPage
 from kvstore.cluster.membership.topology import Member, Topology
-from kvstore.cluster.moving.outcomes import Plan
-from kvstore.cluster.protocol.changes import Put, Settle
-from kvstore.cluster.protocol.edits import Failed, run
-from kvstore.cluster.protocol.intents import Applied
-from kvstore.cluster.protocol.repair_messages import PartitionRepaired
-from kvstore.cluster.requests import (
+from kvstore.cluster.model.changes import Put, Settle
+from kvstore.cluster.model.operations import Failed, run
+from kvstore.cluster.model.requests import (
     BadFence,
     FencedReadOutcome,
     Found,
@@ -35,10 +31,14 @@ from kvstore.cluster.requests import (
     WriteRequest,
     Written,
 )
-from kvstore.cluster.snapshots.asking import TooFew
+from kvstore.cluster.protocol.intents import Applied
+from kvstore.cluster.protocol.repair_messages import PartitionRepaired
+from kvstore.cluster.rebalancing.outcomes import Plan
+from kvstore.cluster.runtime.clock import SystemClock
+from kvstore.cluster.snapshots.broadcast import TooFew
 from kvstore.cluster.transactions.outcomes import Ended, NotYetSupported, TransactionOutcome, TransactionRequest
 from kvstore.cluster.watching.events import Blind, Watcher
-from kvstore.cluster.watching.watches import Watch
+from kvstore.cluster.watching.service import Watch
 from kvstore.http.backend import MemberView, Unreachable
 from kvstore.stats.report import Report
 from kvstore.storage.ballot import NONE, ballot_of

@@ -10,10 +10,9 @@ import asyncio
 from collections import defaultdict
 from typing import Any
 
-from kvstore.cluster.locks.lease_watch import LeaseWatch
-from kvstore.cluster.locks.lock import Lock
-from kvstore.cluster.locks.lock_state import Grant, LockState, Wish, lock_key, name_of_lock
-from kvstore.cluster.locks.outcomes import (
+from kvstore.cluster.model.locks.lease_tracker import LeaseWatch
+from kvstore.cluster.model.locks.lock import Lock
+from kvstore.cluster.model.locks.outcomes import (
     AcquireOutcome,
     Client,
     HolderShown,
@@ -28,8 +27,9 @@ from kvstore.cluster.locks.outcomes import (
     ReleaseOutcome,
     RenewOutcome,
 )
-from kvstore.cluster.locks.vote import Decision, Proposal, Vote, Voted, vote_key
-from kvstore.cluster.requests import Unavailable
+from kvstore.cluster.model.locks.state import Grant, LockState, Wish, lock_key, name_of_lock
+from kvstore.cluster.model.locks.vote import Decision, Proposal, Vote, Voted, vote_key
+from kvstore.cluster.model.requests import Unavailable
 from tests.kvstore.http.honest_backend import NOW_MS
 from tests.locks.memory_register import MemoryRegister
 

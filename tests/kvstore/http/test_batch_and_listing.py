@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from kvstore.cluster.requests import Listed, TimedOut, Unknown, Written
+from kvstore.cluster.model.requests import Listed, TimedOut, Unknown, Written
 from kvstore.http import batch
 from tests.kvstore.http.conftest import Node, Reply
 

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from kvstore.cluster.levels import Level
+from kvstore.cluster.model.consistency import Level
 from kvstore.errors import KvstoreError
 from kvstore.http import batch
 from kvstore.http.batch import name_of, parse_batch, parse_operation

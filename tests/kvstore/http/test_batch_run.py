@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 
 from kvstore.access.keyring import ANYBODY
-from kvstore.cluster.levels import Level
-from kvstore.cluster.requests import WriteOutcome, WriteRequest
+from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.model.requests import WriteOutcome, WriteRequest
 from kvstore.http import batch
 from kvstore.http.batch import BatchRun, parse_batch
 from kvstore.http.parameters import Choice

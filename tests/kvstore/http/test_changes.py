@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from kvstore.cluster.membership import steps
-from kvstore.cluster.moving.outcomes import ChangeRefused, ChangeUnavailable, ChangeUnknown
+from kvstore.cluster.rebalancing.outcomes import ChangeRefused, ChangeUnavailable, ChangeUnknown
 from tests.kvstore.http.conftest import Node
 
 JSON = {"Content-Type": "application/json"}

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from kvstore.cluster.requests import FENCES_MAX, Conflict, TimedOut, Unavailable
+from kvstore.cluster.model.requests import FENCES_MAX, Conflict, TimedOut, Unavailable
 from tests.kvstore.http.conftest import Node, Reply
 
 MAX = (1 << 63) - 1

@@ -7,17 +7,8 @@ from urllib.parse import quote
 
 import pytest
 
-from kvstore.cluster.levels import Level
-from kvstore.cluster.requests import (
-    Conflict,
-    Found,
-    NoRoom,
-    Overloaded,
-    TimedOut,
-    Unavailable,
-    Unknown,
-    Written,
-)
+from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.model.requests import Conflict, Found, NoRoom, Overloaded, TimedOut, Unavailable, Unknown, Written
 from kvstore.http import overload
 from kvstore.storage.record import Record
 from tests.kvstore.http.conftest import Node, Start

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvstore.cluster.levels import Level
+from kvstore.cluster.model.consistency import Level
 from kvstore.errors import KvstoreError
 from kvstore.http import parameters
 from kvstore.http.parameters import Choice, parameter_set

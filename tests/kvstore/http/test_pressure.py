@@ -7,8 +7,8 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from kvstore.cluster.pressure import admission
-from kvstore.cluster.pressure.admission import WINDOW_S, Admission
+from kvstore.cluster.admission import controller
+from kvstore.cluster.admission.controller import WINDOW_S, Admission
 from kvstore.http import connection
 from kvstore.http.answers import overloaded, receipt_of_refusal, render
 from kvstore.http.overload import DETAIL, LAG_INTERVAL_S, LAGS_REMEMBERED, LoopLag, TooMuch
@@ -22,7 +22,7 @@ PUT = b"PUT /v1/kv/%s HTTP/1.1\r\nHost: localhost\r\nContent-Length: 1\r\n\r\nx"
 @pytest.fixture
 async def full(start: Start, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Node]:
     """A node at which two writes are under way, and may be."""
-    monkeypatch.setattr(admission, "BURST", 2)
+    monkeypatch.setattr(controller, "BURST", 2)
     node = await start()
     node.backend.gate = asyncio.Event()
     writers = [(await asyncio.open_connection("127.0.0.1", node.port))[1] for _ in range(2)]
@@ -93,7 +93,7 @@ async def test_keeping_a_lock_and_giving_it_back_are_never_refused(
     node.backend.gate = asyncio.Event()
     hanging = asyncio.create_task(node.ask("GET", "/v1/kv/k"))
     await node.backend.arrived(1)
-    monkeypatch.setattr(admission, "BURST", 0)
+    monkeypatch.setattr(controller, "BURST", 0)
     node.server.service.overload.locks._open()
     assert (await node.ask("POST", f"{path}m", json={who: "a", "ttl": "60s"})).status == 503
     assert (await node.ask("PUT", f"{path}l", json={"token": lock["token"]})).status == 200
@@ -121,7 +121,7 @@ async def test_who_waits_for_a_lock_takes_nobodys_place(start: Start) -> None:
 def slow(kind: Admission, took_s: float) -> None:
     """The last of its kind took so long, and as many as make a queue are under way."""
     now_s = asyncio.get_running_loop().time()
-    for _ in range(admission.FEW + 1):
+    for _ in range(controller.FEW + 1):
         kind.begin()
     kind.look(now_s)
     kind.end(took_s, True)

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from kvstore import checks
-from kvstore.cluster.levels import Level
+from kvstore.cluster.model.consistency import Level
 from kvstore.errors import BadRequest
 from kvstore.http.answers import CODES, age, http_date, receipt, receipt_of_refusal
 from kvstore.http.bodies import accepts

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from kvstore.cluster.locks.lock_state import NAME_BYTES_MAX, OWNER_BYTES_MAX, PERMITS_MAX
+from kvstore.cluster.model.locks.state import NAME_BYTES_MAX, OWNER_BYTES_MAX, PERMITS_MAX
 from kvstore.cluster.protocol.messages import KEY_BYTES_MAX
 from kvstore.http.parameters import LIST_LIMIT
 from kvstore.http.reference import Node as Document

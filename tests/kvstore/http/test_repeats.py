@@ -7,8 +7,8 @@ from unittest.mock import patch
 from msgspec import msgpack
 from msgspec.structs import replace
 
-from kvstore.cluster.levels import Level
-from kvstore.cluster.requests import ListRequest, TimedOut
+from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.model.requests import ListRequest, TimedOut
 from tests.kvstore.http.conftest import Node
 
 

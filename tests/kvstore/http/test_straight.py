@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from kvstore.cluster.requests import WriteOutcome, WriteRequest
+from kvstore.cluster.model.requests import WriteOutcome, WriteRequest
 from kvstore.http import connection, server
 from kvstore.http.connection import Connection
 from kvstore.storage.ballot import ballot_of

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvstore.cluster.requests import WriteRequest
+from kvstore.cluster.model.requests import WriteRequest
 from kvstore.storage.ballot import ballot_of
 from kvstore.storage.record import Record
 from tests.kvstore.http.conftest import Node

@@ -8,8 +8,8 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from kvstore.cluster.pressure import admission
-from kvstore.cluster.pressure.admission import FEW
+from kvstore.cluster.admission import controller
+from kvstore.cluster.admission.controller import FEW
 from kvstore.http.overload import Holding
 from tests.kvstore.http.conftest import Node, Start
 from tests.kvstore.http.test_straight import GET, VERSION, Stream, answer_of, ask, connect, put, until
@@ -28,7 +28,7 @@ async def full(start: Start, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[N
     for request in (PUT, TIMED, GET):
         await ask(warm, request)
         await ask(warm, request)  # now their heads are known
-    monkeypatch.setattr(admission, "BURST", FEW)
+    monkeypatch.setattr(controller, "BURST", FEW)
     node.server.service.overload.writes._open()
     node.server.service.overload.writes._ends_s = float("inf")  # and it stays like that
     arrived = len(node.backend.seen)

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 import kvstore
-from kvstore.cluster.requests import Conflict
+from kvstore.cluster.model.requests import Conflict
 from tests.kvstore.http.conftest import Node
 
 STALE = "0000000000000001"

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from kvstore.cluster.requests import Unknown
+from kvstore.cluster.model.requests import Unknown
 from kvstore.http.locks import rfc3339
 from tests.kvstore.http.conftest import Node, Reply
 from tests.kvstore.http.honest_backend import NOW_MS

@@ -12,8 +12,8 @@ from typing import Any, cast
 
 import pytest
 
-from kvstore.cluster.locks.lock_state import Wish
-from kvstore.cluster.locks.outcomes import AcquireOutcome, Client
+from kvstore.cluster.model.locks.outcomes import AcquireOutcome, Client
+from kvstore.cluster.model.locks.state import Wish
 from kvstore.http.connection import PROBES, Connection, WaitingClient
 from tests.kvstore.http.conftest import Node, Reply, Start
 from tests.kvstore.http.test_wire import sample

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from msgspec import json, msgpack
 
-from kvstore.cluster.protocol.room import REGISTER
+from kvstore.cluster.protocol.disk_full import REGISTER
 from kvstore.embedded import repeats
 from kvstore.engines.marks import _Kept
 from kvstore.http.repeats import _Note

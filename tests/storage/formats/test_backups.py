@@ -8,8 +8,8 @@ import pytest
 
 from kvstore.backup.file import Backup, Damaged, Head, Tail
 from kvstore.cluster.link.frames import Replies, Requests, decode_replies, decode_requests
+from kvstore.cluster.protocol.snapshot_entries import RESTORE_KEY, Entry, Mark
 from kvstore.cluster.protocol.snapshot_messages import CutPage, DropCut, Noted, Pause, ReadCut, Resume
-from kvstore.cluster.snapshots.entries import RESTORE_KEY, Entry, Mark
 from kvstore.storage.record import Record
 
 SAMPLE = Path(__file__).with_name("format-1.kvbackup")

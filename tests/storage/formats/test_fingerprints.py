@@ -9,10 +9,10 @@ import pytest
 from msgspec import msgpack
 
 from kvstore import Delete, Fence, Get, Put
-from kvstore.cluster.protocol.edits import Add, Append, Edit, Set, Touch
+from kvstore.cluster.model.operations import Add, Append, Edit, Set, Touch
+from kvstore.cluster.model.requests import Condition, ConditionKind
+from kvstore.cluster.model.requests import Fence as KeyFence
 from kvstore.cluster.protocol.intents import Applied, Verdict
-from kvstore.cluster.requests import Condition, ConditionKind
-from kvstore.cluster.requests import Fence as KeyFence
 from kvstore.idempotency import fingerprints
 from kvstore.idempotency.legacy import HttpRequest
 from tests.storage.formats.keyed_requests import STORES

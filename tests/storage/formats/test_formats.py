@@ -12,7 +12,7 @@ import msgspec
 import pytest
 
 from kvstore.cluster.membership.topology import decode_topology, encode_topology
-from kvstore.cluster.moving.entering import TOPOLOGY
+from kvstore.cluster.rebalancing.epoch_metadata import TOPOLOGY
 from tests.storage.formats.make import HERE, Sample, read
 
 

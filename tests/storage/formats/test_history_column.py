@@ -8,7 +8,7 @@ from pathlib import Path
 
 from msgspec import msgpack
 
-from kvstore.cluster.protocol.changes import Put
+from kvstore.cluster.model.changes import Put
 from kvstore.storage.engine import Batch, Damaged
 from kvstore.storage.record import Lineage, Record, ReplicaState
 from kvstore.storage.request_log import LoggedRequest, RequestId, RequestLog

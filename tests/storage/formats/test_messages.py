@@ -6,8 +6,8 @@ import msgspec
 
 from kvstore.cluster.link.frames import Replies, Requests, decode_replies, decode_requests
 from kvstore.cluster.link.handshake import Proof, Rejected, decode_greeting
-from kvstore.cluster.protocol import moving_messages as moving
-from kvstore.cluster.protocol.changes import SETTLE
+from kvstore.cluster.model.changes import SETTLE
+from kvstore.cluster.protocol import rebalancing_messages as moving
 from kvstore.cluster.protocol.messages import (
     Alive,
     Forward,

@@ -6,10 +6,10 @@ import pytest
 from msgspec import msgpack
 
 from kvstore import request_ids
-from kvstore.cluster.protocol.changes import Merge, Put
-from kvstore.cluster.protocol.edits import Edit, Edited, Set
+from kvstore.cluster.model.changes import Merge, Put
+from kvstore.cluster.model.operations import Edit, Edited, Set
+from kvstore.cluster.model.requests import Unknown
 from kvstore.cluster.protocol.retries import logged_outcome
-from kvstore.cluster.requests import Unknown
 from kvstore.storage.engine import Row
 from kvstore.storage.record import Record
 from kvstore.storage.request_log import LoggedRequest, RequestId, RequestLog

@@ -6,13 +6,14 @@ import lzma
 from pathlib import Path
 
 from kvstore.client.facade import Client
-from kvstore.cluster.clock import SystemClock
 from kvstore.cluster.link.frames import Replies, Requests, decode_replies, decode_requests
-from kvstore.cluster.protocol import edits, intents
+from kvstore.cluster.model import operations
+from kvstore.cluster.model.requests import Fence
+from kvstore.cluster.protocol import intents
 from kvstore.cluster.protocol import watch_messages as watch
 from kvstore.cluster.protocol.messages import AskRunning, Forward, Forwarded, Running
-from kvstore.cluster.requests import Fence
-from kvstore.cluster.transactions.precedence import PRECEDENCE
+from kvstore.cluster.runtime.clock import SystemClock
+from kvstore.cluster.transactions.priority_lock import PRECEDENCE
 from kvstore.embedded.file_store import FileStore
 from kvstore.paths import RANDOM_KEY
 from kvstore.sessions import Versions
@@ -21,15 +22,20 @@ from kvstore.storage.record import Record
 
 OLD, NEW = Record(2, 1, False, b"old", "t"), Record(3, 3, False, b"new", "t")
 ATTEMPT = intents.Attempt(register=b"r", number=1, slot=2, began_ms=3)
-EDITED = edits.Edited(origin=1, size=2, expires_at_ms=3, told=OLD, replicas=("n1",))
-UNSUITABLE = edits.Unsuitable(reason="out-of-range", version=1, number="2")
+EDITED = operations.Edited(origin=1, size=2, expires_at_ms=3, told=OLD, replicas=("n1",))
+UNSUITABLE = operations.Unsuitable(reason="out-of-range", version=1, number="2")
 VERDICT = intents.Verdict(number=1, versions={b"k": 3}, fingerprint=b"f", answer=intents.Applied([EDITED]))
-ACTIONS = edits.Get(), edits.Set(b"v", "t", keeps_ttl=True), edits.Add(by="1", most="2"), edits.Append(b"v", "t", 9)
+ACTIONS = (
+    operations.Get(),
+    operations.Set(b"v", "t", keeps_ttl=True),
+    operations.Add(by="1", most="2"),
+    operations.Append(b"v", "t", 9),
+)
 CHANGES = [
-    edits.Edit(edits.Touch(), equals=b"v", fence=Fence("l", 1), ttl_ms=2, turn=3, now_ms=4),
-    intents.Lock(ATTEMPT, tuple(map(edits.Edit, ACTIONS)), waits=True, now_ms=1),
+    operations.Edit(operations.Touch(), equals=b"v", fence=Fence("l", 1), ttl_ms=2, turn=3, now_ms=4),
+    intents.Lock(ATTEMPT, tuple(map(operations.Edit, ACTIONS)), waits=True, now_ms=1),
     intents.Unlock(ATTEMPT, committed=3),
-    intents.Decide(ATTEMPT, intents.Verdict(1, {}, b"", edits.Failed(place=2, why=UNSUITABLE))),
+    intents.Decide(ATTEMPT, intents.Verdict(1, {}, b"", operations.Failed(place=2, why=UNSUITABLE))),
     intents.Close(number=1),
 ]
 REQUESTS = [

@@ -1,0 +1,252 @@
+"""Drive: carries a conversation of the pure core (proposer, readers) to its end.
+
+The generator says whom to ask and how many must grant; Drive sends, counts and resumes it. No task, future or lock
+per replica: answers are callbacks, and a late one finds its round over and is ignored. One sweep looks after the
+deadlines and the slow replicas of all conversations, instead of a timer for each.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Generator, Iterator
+from functools import partial
+from random import Random
+from typing import Any
+
+from kvstore.cluster.link.transport import Transport
+from kvstore.cluster.membership.health import Roster
+from kvstore.cluster.membership.topology import Topology
+from kvstore.cluster.protocol.messages import Answer, Change, Outcome, Read, Refused, Request, UnderEpoch
+from kvstore.cluster.protocol.quorum import Quorum, Verdict, Votes, quorum_of
+from kvstore.cluster.protocol.steps import Answers, Ask, Pause, Propose, Step
+from kvstore.cluster.runtime.ballot_clock import BallotClock
+from kvstore.cluster.runtime.clock import Clock
+from kvstore.cluster.runtime.tasks import safely
+
+SWEEP_S = 0.02
+"""How often deadlines are looked at, and so how exactly they are kept."""
+PATIENCE_S = 0.1
+"""When a conversation stops waiting for a slow replica: far above a healthy answer, far below a timeout. Doubled each
+time, for a late answer to an old round is not heard: on a slow network no round would ever hear enough."""
+BUDGET_SHARE = 0.95
+"""Of the time left, what another node may use for it: its answer has to travel back, and says more than a timeout."""
+BACKOFF_S_MIN = 0.004
+BACKOFF_S_MAX = 0.25
+"""Pause before another attempt, doubled each time, with jitter, so that two proposers don't duel for ever."""
+
+
+class Watched:
+    """What the sweeper looks after."""
+
+    deadline_s = patience_s = float("inf")
+    epoch = float("inf")
+    """Under which it asks replicas, if it does."""
+
+    def expire(self, now_s: float) -> None:
+        """The deadline has passed. Who sets itself a later one is watched on."""
+        raise NotImplementedError
+
+    def hurry(self) -> None:
+        """It has waited long enough for the slow ones: called at each sweep while patience_s is past."""
+
+
+class Sweeper:
+    """Calls each conversation that is overdue or that has waited long enough. Sweeps only while there are any."""
+
+    def __init__(self, clock: Clock) -> None:
+        self._clock = clock
+        self._watched: dict[Watched, None] = {}
+        self._is_sweeping = False
+
+    def __len__(self) -> int:
+        return len(self._watched)
+
+    def __iter__(self) -> Iterator[Watched]:
+        return iter(self._watched)
+
+    def add(self, item: Watched) -> None:
+        """From now on its `deadline_s` and `patience_s` are watched."""
+        self._watched[item] = None
+        if not self._is_sweeping:
+            self._is_sweeping = True
+            asyncio.get_running_loop().call_later(SWEEP_S, self._sweep)
+
+    def discard(self, item: Watched) -> None:
+        """It is over."""
+        self._watched.pop(item, None)
+
+    def _sweep(self) -> None:
+        now_s = self._clock.monotonic_s()
+        for item in list(self._watched):
+            if item not in self._watched:
+                continue  # whoever was called before it has ended it, or has it begun: its time is not up
+            if now_s >= item.deadline_s:
+                self.discard(item)
+                safely(item.expire, now_s)
+                if now_s < item.deadline_s < float("inf"):
+                    self._watched[item] = None
+            elif now_s >= item.patience_s:
+                safely(item.hurry)
+        self._is_sweeping = bool(self._watched)
+        if self._is_sweeping:
+            asyncio.get_running_loop().call_later(SWEEP_S, self._sweep)
+
+
+OnOutcome = Callable[[Outcome], None]
+Submit = Callable[[bytes, Change, int, float, OnOutcome], None]
+"""(key, change, needed, deadline_s, on_outcome): lets the key's primary propose the change; see coordinator.py."""
+
+
+class Context:
+    """What every conversation of a node needs."""
+
+    def __init__(
+        self, transport: Transport, ballots: BallotClock, clock: Clock, random: Random, roster: Roster
+    ) -> None:
+        self.transport, self.ballots, self.clock, self.random = transport, ballots, clock, random
+        self.roster = roster
+        self.sweeper = Sweeper(clock)
+        self.submit: Submit = _nobody_proposes
+        """Set once the coordinator is there."""
+        self.epoch = 0
+        """The one that this node is in."""
+
+    def under(self, epoch: float, request: Request) -> Request:
+        """The request as a conversation of that epoch has to send it: its frame will bear the node's."""
+        return request if epoch >= self.epoch else UnderEpoch(int(epoch), request)  # type: ignore[arg-type]
+
+
+def _nobody_proposes(key: bytes, change: Change, needed: int, deadline_s: float, on_outcome: object) -> None:
+    raise AssertionError("the node is not put together yet")
+
+
+class Drive(Watched):
+    """One conversation about a key with the replicas in `slots`."""
+
+    def __init__(
+        self,
+        context: Context,
+        key: bytes,
+        steps: Generator[Step, Answers, Any],
+        slots: tuple[int, ...],
+        deadline_s: float,
+        on_end: Callable[[Any], None],
+        on_expire: Callable[[], None],
+        topology: Topology | None = None,
+        votes: Votes | None = None,
+    ) -> None:
+        """Exactly one is called: on_end with what the generator returns, or on_expire at the deadline.
+
+        topology: under which it runs. votes: what replicas are counted with, unless as that says.
+        """
+        if topology is not None:
+            self.epoch, votes = topology.epoch, votes or topology.votes_of(key)
+        self._votes = votes or len
+        self._context, self._key, self._steps, self._slots = context, key, steps, slots
+        self.deadline_s, self._wait_s = deadline_s, PATIENCE_S
+        self._on_end, self._on_expire = on_end, on_expire
+        self._round: _Round | None = None
+
+    def start(self) -> None:
+        """Begins."""
+        self._context.sweeper.add(self)
+        self.advance(None)
+
+    def advance(self, answers: Answers | Outcome | None) -> None:
+        """Resumes the generator with what its last step brought."""
+        self._round = None
+        self.patience_s = float("inf")
+        try:
+            step = self._steps.send(answers)  # type: ignore[arg-type]  # None the first time, an outcome after Propose
+        except StopIteration as end:
+            self._context.sweeper.discard(self)
+            self._on_end(end.value)
+            return
+        if type(step) is Ask:
+            self._ask(step)
+        elif type(step) is Pause:
+            self._pause(step)
+        else:
+            assert type(step) is Propose
+            self._context.submit(self._key, step.change, step.needed, self.deadline_s, self._proposed)
+
+    def expire(self, now_s: float) -> None:
+        """The deadline has passed: whatever still comes is ignored."""
+        self._round = None
+        self._steps.close()
+        self.deadline_s = float("-inf")
+        self._on_expire()
+
+    @property
+    def _is_over(self) -> bool:
+        return self.deadline_s == float("-inf")
+
+    def hurry(self) -> None:
+        """Goes on without the slow replicas, if enough have answered to make that useful."""
+        round_ = self._round
+        if round_ is None:
+            return
+        enough = round_.quorum.verdict is Verdict.ACHIEVED
+        if round_.ask.hedge or (round_.ask.linger and enough):
+            self._wait_s *= 2
+            self.advance(round_.answers)
+
+    def _ask(self, ask: Ask) -> None:
+        context = self._context
+        if self._is_over:
+            return
+        if not context.ballots.check_durable() and type(ask.request) is not Read:  # which bears no ballot
+            context.ballots.when_durable(partial(self._ask, ask))
+            return
+        if self.epoch < context.epoch - 1:  # nobody serves it any more
+            self.deadline_s = context.clock.monotonic_s()
+            return
+        slots = ask.slots or self._slots
+        self._round = round_ = _Round(self, ask, quorum_of(ask.needed, slots, self._votes))
+        if ask.hedge or ask.linger:
+            self.patience_s = context.clock.monotonic_s() + self._wait_s
+        for slot in slots:
+            request = ask.request
+            if slot == ask.value_from:
+                assert type(request) is Read
+                request = Read(request.key, value=True)
+            context.transport.send(slot, context.under(self.epoch, request), round_.on_answer)
+
+    def _pause(self, pause: Pause) -> None:
+        longest = min(BACKOFF_S_MIN * 2.0 ** min(pause.attempt, 64), BACKOFF_S_MAX)
+        delay = longest * (0.5 + self._context.random.random() / 2)
+        asyncio.get_running_loop().call_later(delay, self._resume)
+
+    def _proposed(self, outcome: Outcome) -> None:
+        if not self._is_over:
+            self.advance(outcome)
+
+    def _resume(self) -> None:
+        if not self._is_over:
+            self.advance([])
+
+
+class _Round:
+    """The answers to one Ask."""
+
+    def __init__(self, drive: Drive, ask: Ask, quorum: Quorum) -> None:
+        self.drive, self.ask = drive, ask
+        self.grant, self.grants = ask.request.grant, ask.grants
+        self.quorum = quorum
+        self.answers: Answers = []
+
+    def on_answer(self, slot: int, answer: Answer) -> None:
+        """Counts it; resumes the conversation once the vote is decided."""
+        if type(answer) is Refused:  # late or not: the clock absorbs every ballot that it is told
+            self.drive._context.ballots.absorb(answer.highest)
+        if self.drive._round is not self:
+            return
+        self.answers.append((slot, answer))
+        is_granted = type(answer) is self.grant if self.grants is None else self.grants(answer)
+        verdict = self.quorum.add(is_granted, slot)
+        if verdict is Verdict.PENDING:
+            return
+        waits = self.ask.linger if verdict is Verdict.ACHIEVED else self.ask.hear_out
+        if waits and self.quorum.outstanding:
+            return
+        self.drive.advance(self.answers)

@@ -1,0 +1,151 @@
+"""Copies: what each replica holds, side by side, for people who look inside.
+
+These are questions to each replica, not reads: they need no majority, and nothing is settled or repaired by them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable
+from typing import Literal, NamedTuple
+
+from kvstore.cluster.coordination.driver import Context
+from kvstore.cluster.coordination.reading.listing import BEHIND_INTERNAL, keys_of
+from kvstore.cluster.link.transport import ask
+from kvstore.cluster.membership.topology import Topology
+from kvstore.cluster.protocol.intents import visible
+from kvstore.cluster.protocol.messages import Answer, Held, Read, Scan, Scanned, Unfit
+from kvstore.storage.engine import ScanEntry
+from kvstore.storage.keyspace import partition_of
+
+SECOND_LOOK_S = 0.5
+"""A replica that is behind gets so long for a write that is on its way. A version's age does not tell whether one is:
+its ballot may have been prepared a minute before."""
+
+State = Literal["value", "deleted", "expired", "absent", "unfit", "unreachable"]
+Agreement = Literal["same", "changing", "different", "unknown"]
+
+
+class Copy(NamedTuple):
+    """One replica's own answer about a key."""
+
+    node: str
+    state: State
+    entry: ScanEntry | None = None
+
+    @property
+    def is_heard(self) -> bool:
+        """Whether the replica has said what it holds."""
+        return self.state not in ("unfit", "unreachable")
+
+    @property
+    def version(self) -> int | None:
+        """Of the value that a reader would get there; None where he would get none."""
+        return self.entry.record.origin if self.entry is not None and self.state == "value" else None
+
+
+class Compared(NamedTuple):
+    """The copies of one key."""
+
+    key: bytes
+    partition: int
+    copies: list[Copy]
+    behind: list[Copy]
+    """Those that would show a reader something else than the one with the highest ballot does."""
+    agreement: Agreement
+
+
+class ComparedPage(NamedTuple):
+    """Keys in byte order, deleted ones too."""
+
+    keys: list[Compared]
+    next_after: bytes | None
+    unheard: tuple[str, ...]
+
+
+def compare(key: bytes, partition: int, copies: list[Copy]) -> Compared:
+    """Deleted, expired and absent are the same to readers, and so they are here."""
+    versions = {copy.entry.record.ballot: copy.version for copy in copies if copy.entry is not None}
+    newest = max(versions, default=0)
+    behind = [copy for copy in copies if copy.is_heard and copy.version != versions.get(newest)]
+    if behind:
+        return Compared(key, partition, copies, behind, "changing")
+    return Compared(key, partition, copies, [], "same" if all(copy.is_heard for copy in copies) else "unknown")
+
+
+def confirm(first: Compared | None, second: Compared) -> Compared:
+    """The second look. Replicas differ where one was behind at both, and has not moved in between."""
+    is_stuck = first is not None and any(copy in first.behind for copy in second.behind)
+    return second._replace(agreement="different") if is_stuck else second
+
+
+class Copies:
+    """Asks replicas what they hold. Those to which a partition is still moving are left out."""
+
+    def __init__(self, context: Context, topology: Callable[[], Topology]) -> None:
+        self._context, self._topology = context, topology
+
+    async def of_key(self, key: bytes, timeout_s: float) -> Compared:
+        """With their values; of a key that a transaction holds, those from before it."""
+        first = await self._look_at_key(key, timeout_s / 2)
+        if not first.behind:
+            return first
+        await asyncio.sleep(SECOND_LOOK_S)
+        return confirm(first, await self._look_at_key(key, timeout_s / 2))
+
+    async def _look_at_key(self, key: bytes, timeout_s: float) -> Compared:
+        topology, now_ms = self._topology(), self._context.clock.wall_ms()
+        partition = partition_of(key, topology.partitions)
+        answers = await self._ask(topology.homes[partition], Read(key, value=True), timeout_s)
+        copies = []
+        for slot, answer in answers.items():
+            record = visible(answer.record) if isinstance(answer, Held) else None
+            entry = ScanEntry.of(key, record, values=True) if record is not None and record.origin else None
+            copies.append(_copy(topology.name_of(slot), answer, entry, now_ms))
+        return compare(key, partition, copies)
+
+    async def page(self, prefix: bytes, after: bytes, limit: int, timeout_s: float) -> ComparedPage:
+        """Of at most `limit` keys of applications, without their values."""
+        scan = Scan(prefix, max(after, BEHIND_INTERNAL), limit, values=False)
+        first = await self._look_at_page(scan, timeout_s / 2)
+        suspects = {one.key: one for one in first.keys if one.behind}
+        if not suspects:
+            return first
+        await asyncio.sleep(SECOND_LOOK_S)
+        second = await self._look_at_page(scan, timeout_s / 2)
+        return second._replace(keys=[confirm(suspects.get(one.key), one) for one in second.keys])
+
+    async def _look_at_page(self, scan: Scan, timeout_s: float) -> ComparedPage:
+        topology, now_ms = self._topology(), self._context.clock.wall_ms()
+        answers = await self._ask(topology.by_slot, scan, timeout_s)
+        pages = {slot: answer for slot, answer in answers.items() if isinstance(answer, Scanned)}
+        entries = {(slot, entry.key): entry for slot, page in pages.items() for entry in page.entries}
+
+        def compared(key: bytes) -> Compared:
+            partition = partition_of(key, topology.partitions)
+            slots = topology.homes[partition]
+            copies = [_copy(topology.name_of(slot), answers[slot], entries.get((slot, key)), now_ms) for slot in slots]
+            return compare(key, partition, copies)
+
+        keys, end = keys_of(pages)
+        if len(keys) > scan.limit:
+            keys, end = keys[: scan.limit], keys[scan.limit - 1]
+        unheard = topology.names(slot for slot in answers if slot not in pages)
+        return ComparedPage([*map(compared, keys)], end, unheard)
+
+    async def _ask(self, slots: Iterable[int], request: Read | Scan, timeout_s: float) -> dict[int, Answer | None]:
+        """None of those that seem to be away."""
+        transport, unasked = self._context.transport, dict.fromkeys(slots)
+        alive = list(filter(transport.is_alive, unasked))
+        answers = await asyncio.gather(*(ask(transport, slot, request, timeout_s) for slot in alive))
+        return unasked | dict(zip(alive, answers, strict=True))
+
+
+def _copy(node: str, answer: Answer | None, entry: ScanEntry | None, now_ms: int) -> Copy:
+    if not isinstance(answer, Held | Scanned):
+        return Copy(node, "unfit" if isinstance(answer, Unfit) else "unreachable")
+    if entry is None:
+        return Copy(node, "absent")
+    if entry.tombstone:
+        return Copy(node, "deleted", entry)
+    return Copy(node, "expired" if entry.record.is_expired(now_ms) else "value", entry)

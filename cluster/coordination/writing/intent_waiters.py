@@ -1,0 +1,152 @@
+"""Lines: at a key that a transaction holds, other changes wait for the end of its intent, in the order they came.
+
+Only speed and fairness rest on this: to an intent no change applies that depends on the value. Plain puts wait as well,
+or no transaction would get through at a key that is written all the time. Who holds other keys does not wait for an
+attempt with precedence, which may be waiting for those.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from itertools import takewhile
+
+from kvstore.cluster.coordination.driver import Context, Watched
+from kvstore.cluster.coordination.writing.batch import Write, tell
+from kvstore.cluster.coordination.writing.key_queue import QUEUE_MAX, RETRY_AFTER_S
+from kvstore.cluster.model.changes import Settle
+from kvstore.cluster.model.requests import Overloaded
+from kvstore.cluster.protocol.intents import BUSY, Attempt, Lock, Unlock, intent_of
+from kvstore.storage.record import Record
+
+PATIENCE_S = 0.25
+"""How long an intent stands before it is asked whether its coordinator is still at work, and between two askings."""
+LONG, HOLDS_LEFT_MIN = 8, 2
+"""Where so many wait, who gets the key should have so many times as long left as the one before has held it."""
+NEVER = float("inf")
+
+
+class Line(Watched):
+    """That of one key, while it is held or somebody waits."""
+
+    def __init__(self, lines: Lines, key: bytes) -> None:
+        self._lines, self.key = lines, key
+        self.holder: Attempt | None = None
+        self.since_s = 0.0
+        self.waiting: deque[Write] = deque()
+
+    def expire(self, now_s: float) -> None:
+        """Those whose time ran out here are told so: nothing of them is applied."""
+        overdue = [write for write in self.waiting if write[0].deadline_s <= now_s]
+        self.waiting = deque(write for write in self.waiting if write[0].deadline_s > now_s)
+        self.deadline_s = min((batch.deadline_s for batch, _ in self.waiting), default=NEVER)
+        self._lines.context.sweeper.add(self)
+        for write in overdue:
+            tell(write, Overloaded(RETRY_AFTER_S))
+
+    def hurry(self) -> None:
+        """The holder takes its time; or who was let go has not become one."""
+        if self.holder is None:
+            self._lines.let_go(self)
+        else:
+            self.patience_s = NEVER
+            self._lines.look_after(self, self.holder)
+
+    def pass_over(self, until_s: float) -> None:
+        """The first go to the end if their time is up by then. In a long line all would else get the key too late."""
+        hopeless = takewhile(lambda write: write[0].deadline_s < until_s and _is_first_lock(write), self.waiting)
+        self.waiting.rotate(-len(list(hopeless)))
+
+    def turn_away(self, is_in_vain: Callable[[Lock], bool]) -> None:
+        """These locks wait no longer; their coordinators try anew."""
+        waiting, self.waiting, turned = self.waiting, deque(), deque[Write]()
+        for write in waiting:
+            is_turned = isinstance(change := _change_of(write), Lock) and is_in_vain(change)
+            (turned if is_turned else self.waiting).append(write)
+        for write in turned:
+            tell(write, BUSY)
+
+    def looked_after(self, holder: Attempt, *, is_over: bool) -> None:
+        """is_over: whether there is no reason to watch that intent any longer."""
+        if self.holder == holder and is_over:
+            self._lines.let_go(self)
+        elif self.holder == holder:
+            self.patience_s = self._lines.context.clock.monotonic_s() + PATIENCE_S
+
+
+class Lines:
+    """One primary's."""
+
+    look_after: Callable[[Line, Attempt], None]
+    """Ends the intent if its attempt was left, and tells the line. Set by transactions/transactions.py."""
+
+    def __init__(self, context: Context, put_first: Callable[[bytes, list[Write]], None]) -> None:
+        """put_first: has these proposed before all others that wait for their turn at the key."""
+        self.context, self._put_first = context, put_first
+        self.of: dict[bytes, Line] = {}
+
+    def settled(self, key: bytes, change: object, record: Record | None, *, is_new: bool) -> None:
+        """The change has left this on a majority. is_new: whether it put it there."""
+        intent, line = intent_of(record), self.of.get(key)
+        if intent is None:
+            if line is not None and (line.holder is not None or type(change) is Lock):
+                self.let_go(line)
+            return
+        if line is None:
+            line = self.of[key] = Line(self, key)
+            self.context.sweeper.add(line)
+        if line.holder != intent.attempt:
+            line.holder, line.since_s = intent.attempt, self.context.clock.monotonic_s()
+            line.patience_s = line.since_s + (PATIENCE_S if is_new else 0)
+            if intent.attempt.has_precedence:
+                line.turn_away(lambda lock: lock.holds_others)
+
+    def take(self, write: Write) -> bool:
+        """Whether its key is held by another; then it waits here, or is told why not."""
+        batch, place = write
+        key, change = batch.changes[place]
+        line = self.of.get(key)
+        if line is None or line.holder is None:
+            return False
+        match change:
+            case Unlock() | Settle(renew=True) | Lock(attempt=line.holder):
+                return False
+            case Lock(waits=False):
+                tell(write, BUSY)
+            case Lock(holds_others=True) if line.holder.has_precedence:
+                tell(write, BUSY)
+            case _ if len(line.waiting) >= QUEUE_MAX:
+                tell(write, Overloaded(RETRY_AFTER_S))
+            case Lock(holds_others=True):
+                line.waiting.insert(sum(map(_holds_others, line.waiting)), write)
+            case _:
+                line.waiting.append(write)
+        line.deadline_s = min(line.deadline_s, batch.deadline_s)
+        return True
+
+    def let_go(self, line: Line) -> None:
+        """Nobody holds it: those go on that are before the next who will, and that one."""
+        now_s = self.context.clock.monotonic_s()
+        line.holder, line.patience_s = None, now_s + PATIENCE_S
+        if len(line.waiting) >= LONG:
+            line.pass_over(now_s + HOLDS_LEFT_MIN * (now_s - line.since_s))
+        going: list[Write] = []
+        while line.waiting and not (going and type(_change_of(going[-1])) is Lock):
+            going.append(line.waiting.popleft())
+        if not line.waiting:
+            del self.of[line.key]
+            self.context.sweeper.discard(line)
+        if going:
+            self._put_first(line.key, going)
+
+
+def _change_of(write: Write) -> object:
+    return write[0].changes[write[1]][1]
+
+
+def _is_first_lock(write: Write) -> bool:
+    return isinstance(change := _change_of(write), Lock) and not change.holds_others
+
+
+def _holds_others(write: Write) -> bool:
+    return isinstance(change := _change_of(write), Lock) and change.holds_others

@@ -1,0 +1,235 @@
+"""Edits: what can be asked of one key in one step, alone or in a transaction, in a cluster or in a file. Pure.
+
+An edit is an action under conditions. What comes of it depends on the record alone, so whoever has that can tell.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Sequence
+from typing import Literal, NamedTuple
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from kvstore.cluster.model.changes import highest_seen, is_one_too_many
+from kvstore.cluster.model.requests import ALWAYS, Condition, Conflict, Fence
+from kvstore.storage.ballot import NONE
+from kvstore.storage.record import Number, Record, is_intent
+from kvstore.storage.request_log import RequestId
+
+DIGITS_MAX = 1_000
+"""Of a counter: reading a longer number takes time that grows with its square."""
+COUNTER_TYPE = "text/plain; charset=utf-8"
+LOGGED_VALUE_BYTES_MAX = 256
+"""The largest previous value, with its content type, that a getset with a request id returns. The result stays in the
+key's request log, and the log is sent with every later write of the key."""
+_WHOLE = re.compile(rb"\s{0,8}[-+]?[0-9]{1,%d}\s{0,8}" % DIGITS_MAX)
+_NOTHING = Record(NONE, NONE, False, None)
+
+
+class Get(Struct, frozen=True, array_like=True, tag=1):
+    """Tell the value."""
+
+
+class Set(Struct, frozen=True, array_like=True, tag=2):
+    """Write this value; None deletes."""
+
+    value: bytes | None
+    content_type: str = ""
+    keeps_ttl: bool = False
+    tells_old: bool = False
+
+
+class Add(Struct, frozen=True, array_like=True, tag=3):
+    """Add to a value that is a decimal number, or to 0. Numbers are texts here: messages have none above 64 bits."""
+
+    by: str = "1"
+    least: str | None = None
+    most: str | None = None
+    """A sum beyond one of these is refused."""
+
+
+class Append(Struct, frozen=True, array_like=True, tag=4):
+    """Put bytes behind the value, which keeps its type, unless it would be longer than bytes_max then."""
+
+    value: bytes
+    content_type: str
+    bytes_max: int
+
+
+class Touch(Struct, frozen=True, array_like=True, tag=5):
+    """Give the value a new time to live, or none."""
+
+
+class Edited(Struct, frozen=True, array_like=True, tag=7):
+    """What came of an edit."""
+
+    origin: int
+    """The version of what is there afterwards, a deletion's too."""
+    size: int
+    expires_at_ms: int
+    """These two of the value afterwards."""
+    told: Record | None = None
+    """The value that Get found, that Add made, or that a Set which tells it replaced."""
+    replicas: tuple[str, ...] = ()
+
+
+class Unsuitable(Struct, frozen=True, array_like=True, tag=8):
+    """The value is not one that the edit can do with."""
+
+    reason: Literal["not-found", "not-a-number", "out-of-range", "too-large", "value-mismatch"]
+    version: int | None
+    number: str | None = None
+    """What the counter stays at, where the sum was out of range."""
+    replicas: tuple[str, ...] = ()
+
+
+class Edit(Struct, frozen=True, array_like=True, tag=4):
+    """One action on a key, if all its conditions hold."""
+
+    action: Get | Set | Add | Append | Touch | None
+    """None only compares."""
+    condition: Condition = ALWAYS
+    equals: bytes | None = None
+    """The value that must be there."""
+    fence: Fence | None = None
+    ttl_ms: Number = 0
+    """0 is for ever. For Add, Append and a Set that keeps the old one, only where they make the key."""
+    turn: Number = 0
+    """See WriteRequest."""
+    now_ms: Number = 0
+    """The coordinator's clock."""
+    request: RequestId | None = None
+    """Set if the edit runs alone and is safe to retry (retries.py)."""
+
+    @property
+    def writes(self) -> bool:
+        """Whether the key has a new version afterwards."""
+        return self.action is not None and type(self.action) is not Get
+
+    @property
+    def reads(self) -> bool:
+        """Whether the result or the new record depends on the value that is there."""
+        action = self.action
+        is_blind = type(action) is Set and not (action.keeps_ttl or action.tells_old)
+        return not is_blind or bool(self.condition.kind) or self.equals is not None
+
+    def apply(self, base: Record | None, ballot: int) -> Record | None:
+        """As a change by itself: the record to propose, or None."""
+        ran = None if is_intent(base) else run([self], base, ballot)
+        return with_lineage(ran.record, base, [self]) if isinstance(ran, Ran) else None
+
+    def outcome(self, base: Record | None, version: int, replicas: tuple[str, ...]) -> Edited | Conflict | Unsuitable:
+        """What is told of it, once these replicas have settled what it makes of that record."""
+        ran = run([self], base, version)
+        if isinstance(ran, Ran):
+            return replace(ran.results[0], replicas=replicas)
+        if isinstance(ran.why, Conflict):
+            return replace(ran.why, acks=len(replicas), replicas=replicas)
+        return replace(ran.why, replicas=replicas)
+
+
+class Ran(NamedTuple):
+    """All of some edits apply."""
+
+    record: Record
+    """What they leave, with their fences. Where none of them writes, that is all that is new."""
+    results: list[Edited]
+
+
+class Failed(Struct, frozen=True, array_like=True, tag=2):
+    """The edit at this place does not apply, and so none was."""
+
+    place: int
+    why: Conflict | Unsuitable
+
+
+def run(edits: Iterable[Edit], base: Record | None, version: int) -> Ran | Failed:
+    """Each on what the one before has left. base: a tombstone, if it has expired. version: of what is written."""
+    record, results = base or _NOTHING, []
+    for place, edit in enumerate(edits):
+        after = _refusal(edit, record) or _acted(edit, record, version)
+        if not isinstance(after, Record):
+            return Failed(place, after)
+        results.append(_result(edit, record, after))
+        record = after if edit.fence is None else after.bearing({edit.fence.lock: edit.fence.number})
+    return Ran(record, results)
+
+
+def with_lineage(record: Record, base: Record | None, edits: Sequence[Edit]) -> Record:
+    """Return `record`, which the edits made of `base`, marked with the writes that it derives from."""
+    if not any(edit.reads for edit in edits):
+        return record
+    return record.derived_from(base, keeps_value=only_touch(edits))
+
+
+def only_touch(edits: Iterable[Edit]) -> bool:
+    """Return True if none of the edits changes the value."""
+    return all(type(edit.action) is Touch for edit in edits if edit.writes)
+
+
+def fits_request_log(value: bytes | None, content_type: str) -> bool:
+    """Return True if this value is small enough to be logged as the result of a getset."""
+    return value is None or len(value) + len(content_type) <= LOGGED_VALUE_BYTES_MAX
+
+
+def _refusal(edit: Edit, record: Record) -> Conflict | Unsuitable | None:
+    fence, version = edit.fence, _version(record)
+    if fence is not None and (seen := highest_seen(record, fence)) > fence.number:
+        return Conflict(version, 0, (), fence=seen)
+    if not edit.condition.holds(record):
+        return Conflict(version, 0, ())
+    if edit.equals not in (None, record.value):
+        return Unsuitable("value-mismatch", version)
+    return Conflict(version, 0, (), is_full=True) if fence is not None and is_one_too_many(record, fence) else None
+
+
+def _acted(edit: Edit, record: Record, version: int) -> Record | Unsuitable:
+    old, anew_ms = record.value, edit.ttl_ms and edit.now_ms + edit.ttl_ms
+    kept_ms = anew_ms if old is None else record.expires_at_ms
+
+    def written(value: bytes | None, content_type: str, expires_at_ms: int) -> Record:
+        return Record(version, version, False, value, content_type, expires_at_ms, record.fences)
+
+    match edit.action:
+        case Set(tells_old=True) if edit.request is not None and not fits_request_log(old, record.content_type):
+            return Unsuitable("too-large", record.origin)
+        case Set(None):
+            return written(None, "", 0)
+        case Set(value, content_type, keeps_ttl):
+            return written(value, content_type, kept_ms if keeps_ttl else anew_ms)
+        case Add() as add:
+            total = _sum(add, record)
+            return written(total, record.content_type or COUNTER_TYPE, kept_ms) if isinstance(total, bytes) else total
+        case Append(more, _, bytes_max) if len(old or b"") + len(more) > bytes_max:
+            return Unsuitable("too-large", _version(record))
+        case Append(more, content_type):
+            return written((old or b"") + more, record.content_type or content_type, kept_ms)
+        case Touch():
+            return Unsuitable("not-found", None) if old is None else written(old, record.content_type, anew_ms)
+    return record
+
+
+def _sum(add: Add, record: Record) -> bytes | Unsuitable:
+    if record.value is not None and not _WHOLE.fullmatch(record.value):
+        return Unsuitable("not-a-number", record.origin)
+    number = int(record.value or 0)
+    total = number + int(add.by)
+    if int(add.least or total) <= total <= int(add.most or total) and _WHOLE.fullmatch(text := b"%d" % total):
+        return text
+    return Unsuitable("out-of-range", _version(record), str(number))
+
+
+def _result(edit: Edit, before: Record, after: Record) -> Edited:
+    told = None
+    match edit.action:
+        case Add():
+            told = after.without_fences()
+        case Get() | Set(tells_old=True) if before.value is not None:
+            told = before.without_fences()
+    return Edited(after.origin, len(after.value or b""), after.expires_at_ms, told)
+
+
+def _version(record: Record) -> int | None:
+    return None if record.value is None else record.origin

@@ -1,0 +1,38 @@
+"""What a node still takes whose disk is full: what gives room back, and what needs next to none. Pure.
+
+A deletion is the way out, so it must go through. So must all that keeps a lock, gives it back or passes it on: else a
+full disk would leave every critical section to a second holder, and who cleans up may need a lock for that. Registers
+of locks and votes are small, and written over.
+"""
+
+from __future__ import annotations
+
+from kvstore.cluster.model.changes import Compute, Merge, Put
+from kvstore.cluster.model.operations import Edit
+from kvstore.cluster.protocol.intents import Lock
+from kvstore.cluster.protocol.messages import Change
+from kvstore.storage.record import Record, is_intent
+
+REGISTER = b"\0"
+"""What the key of a register begins with, and no application's."""
+TOKENS_KEY = REGISTER + b"tokens"
+"""That of the register which every node with authentication reads all the time."""
+REGISTER_BYTES_MAX = 4_096
+"""A larger one is written over by one that is no larger."""
+
+
+def needs_room(key: bytes, record: Record, held: Record | None) -> bool:
+    """Whether a replica that holds this of the key needs room to take the record."""
+    if record.value is None or is_intent(held) or (held is not None and held.origin == record.origin):
+        return False
+    before = len(held.value) if held is not None and held.value is not None else 0
+    return not key.startswith(REGISTER) or len(record.value) > max(REGISTER_BYTES_MAX, before)
+
+
+def change_needs_room(key: bytes, change: Change | Compute) -> bool:
+    """Whether replicas with a full disk will refuse what it makes of the key."""
+    if key.startswith(REGISTER):
+        return False
+    if isinstance(change, Merge):
+        return change.record.value is not None
+    return change.value is not None if isinstance(change, Put) else isinstance(change, Edit | Lock)

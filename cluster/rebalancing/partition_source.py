@@ -1,0 +1,153 @@
+"""Holdings: what a replica tells of its partitions to those who stream them, and how it lets go of those that moved."""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+from zlib import crc32
+
+import msgspec
+import structlog
+
+from kvstore.cluster.coordination.services import Parts
+from kvstore.cluster.monitors.disk import Reclaiming
+from kvstore.cluster.protocol.messages import Reply, Respond, Unfit
+from kvstore.cluster.protocol.rebalancing_messages import (
+    Done,
+    Fetch,
+    Fetched,
+    RaiseMarks,
+    StreamRequest,
+    Survey,
+    Surveyed,
+    Weigh,
+    Weighed,
+)
+from kvstore.cluster.rebalancing.throttle import Pace
+from kvstore.cluster.recovery.partition_recovery import PAGE_ROWS_MAX
+from kvstore.storage.ballot import NONE
+from kvstore.storage.engine import Damaged, StorageError
+from kvstore.storage.record import ReplicaState
+
+LOAD_KEYS_FIRST, LOAD_KEYS_MAX = 8, 64
+"""Loaded at a time: few until it is seen that their values are small."""
+RETRY_S = 1.0
+DROPPED = "partitions_dropped"
+"""The fact that says how many partitions have gone since the rows were last moved together."""
+PACK_SHARE = 0.1
+"""Of those that are held: from so many on it is worth it."""
+log = structlog.get_logger()
+
+
+class Holdings:
+    """One replica's."""
+
+    def __init__(self, parts: Parts, pace: Pace) -> None:
+        self._parts, self._pace = parts, pace
+        self._reclaiming = Reclaiming(parts.engine, parts.commits, parts.tasks)
+        self._dropped = int(parts.engine.facts.get(DROPPED, b"0"))
+
+    async def answer(self, request: StreamRequest, respond: Respond, token: int) -> None:
+        """Tells only what it can vouch for, from before it begins to read until it is through."""
+        relearning = self._parts.replica.relearning
+        reason, whole_before = self._why_not(request.partition), relearning.made_whole
+        try:
+            reply = await self._reply(request) if reason is None else Unfit(reason)
+        except StorageError as error:
+            reply = Unfit(str(error))
+        reason = "a record was damaged" if relearning.made_whole != whole_before else self._why_not(request.partition)
+        respond(token, reply if reason is None else Unfit(reason))
+
+    def _why_not(self, partition: int) -> str | None:
+        parts = self._parts
+        if any(parts.trees.partition_of(key) == partition for key in parts.replica.states.damaged):
+            return "a record is damaged"
+        return parts.why_no_replica(partition) or parts.fitness.why_not(partition, reads=True)
+
+    async def _reply(self, request: StreamRequest) -> Reply:
+        parts, partition = self._parts, request.partition
+        places, marks, whole = parts.trees.places_of(partition), parts.marks, parts.replica.partitions
+        match request:
+            case Survey(after=after, limit=limit):
+                await whole.caught_up()
+                page = await parts.engine.rows(*places, after, min(max(limit, 1), PAGE_ROWS_MAX))
+                floor, promise = marks.floors.get(partition, NONE), marks.promises.get(partition, NONE)
+                return Surveyed(page.rows, page.complete, floor, promise)
+            case Fetch():
+                encoded = msgspec.msgpack.encode(await self._load(request))
+                return Fetched(encoded, crc32(encoded))
+            case RaiseMarks(floor=floor, promise=promise):
+                if floor > marks.floors.get(partition, NONE):
+                    whole.raise_floor(partition, floor)
+                if promise > marks.promises.get(partition, NONE):
+                    whole.raise_promise(partition, promise)
+                await parts.commits.wait(parts.commits.ticket)
+                return Done()
+            case Weigh():
+                return Weighed(*await parts.engine.weigh(*places))
+
+    async def _load(self, fetch: Fetch) -> list[ReplicaState | None]:
+        """Past the cache, which is the applications'. None for what is damaged."""
+        states: list[ReplicaState | None] = []
+        size, step = 0, LOAD_KEYS_FIRST
+        while keys := fetch.keys[len(states) : len(states) + step]:
+            loaded = await self._parts.engine.load(keys)
+            for key in keys:
+                state = found if not isinstance(found := loaded[key], Damaged) else None
+                states.append(state)
+                size += size_of(key, state)
+                if size >= fetch.bytes_max:
+                    return states
+            step = min(LOAD_KEYS_MAX, (fetch.bytes_max - size) * len(states) // size + 1)
+        return states
+
+    async def shed(self) -> None:
+        """Drops all of the partitions that nobody asks this node about any more, and gives their room back.
+
+        Not only for the room: if one of them came back here, what was deleted meanwhile would be back, too.
+        """
+        parts, topology = self._parts, self._parts.topology()
+        await parts.replica.partitions.caught_up()
+        gone = [partition for partition in range(topology.partitions) if not topology.keeps(parts.slot, partition)]
+        for partition in gone:
+            await self._drop(partition)
+        if topology.move is None:  # it holds writes up, and a change may fill the room again
+            if self._dropped > PACK_SHARE * (topology.partitions - len(gone)):
+                await self._pack()
+            self._reclaiming.begin()
+
+    async def _drop(self, partition: int) -> None:
+        replica, dropped = self._parts.replica, self._dropped + 1
+        replica.gates.void(partition)
+        while True:
+            try:
+                if not (rows := await replica.partitions.drop(partition, self._pace.begin())):
+                    return
+                self._note(dropped)
+                await self._pace.rest(rows)
+            except StorageError as error:
+                log.error("a partition that has moved can't be dropped yet", partition=partition, error=str(error))
+                await asyncio.sleep(RETRY_S)
+
+    async def _pack(self) -> None:
+        """Rows lie in the order in which they came, so a partition that goes leaves a gap on every page."""
+        left: range | None = None
+        try:
+            while left is None or left:
+                rows = self._pace.begin()
+                left = await self._parts.commits.alone(partial(self._parts.engine.pack, left, rows))
+                await self._pace.rest(rows)
+        except StorageError as error:
+            log.warning("not all room of partitions that have moved is given back now", error=str(error))
+        else:
+            self._note(0)
+
+    def _note(self, dropped: int) -> None:
+        if dropped != self._dropped:
+            self._dropped = dropped
+            self._parts.commits.set_fact(DROPPED, b"%d" % dropped)
+
+
+def size_of(key: bytes, state: ReplicaState | None) -> int:
+    """Bytes of the key and its value."""
+    return len(key) + (0 if state is None or state.record is None else len(state.record.value or b""))

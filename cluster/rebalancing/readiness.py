@@ -1,0 +1,78 @@
+"""Readiness: whether a change may take its next step, by what the members report. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+
+from kvstore.cluster.membership.health import WORDS, Bar
+from kvstore.cluster.membership.topology import Move, Phase, Topology
+from kvstore.cluster.model.consistency import majority
+from kvstore.cluster.protocol.rebalancing_messages import Reported
+
+Reports = Mapping[int, Reported]
+"""By slot, of those that have answered in the topology's epoch."""
+
+
+def shares_done(topology: Topology, reports: Reports) -> list[float]:
+    """How much is streamed of each partition that moves."""
+    shares = dict.fromkeys(topology.moving, 0.0)
+    for report in reports.values():
+        for partition, share in report.shares.items():
+            shares[partition] = max(share, shares[partition])
+    return list(shares.values())
+
+
+def is_streamed(topology: Topology, reports: Reports) -> bool:
+    """Whether all of them are with their new replicas."""
+    return all(share == 1.0 for share in shares_done(topology, reports))
+
+
+def gaining(topology: Topology, move: Move) -> set[int]:
+    """Who is to get a partition that it has not."""
+    return {slot for old, new in zip(topology.homes, move.placement, strict=True) for slot in new if slot not in old}
+
+
+def obstacles(topology: Topology, reports: Reports) -> Iterator[str]:
+    """What stands against the next epoch, in words, beside a stream that is not through."""
+    move = topology.move
+    if move is None:
+        return
+    for slots in dict.fromkeys((move.electorate, tuple(member.slot for member in move.members))):
+        if len(reports.keys() & slots) < majority(len(slots)):
+            yield f"a majority of {', '.join(topology.names(slots))}"
+    forgetful = [slot for slot in move.electorate if slot in reports and not reports[slot].is_voting]
+    if len(move.electorate) - len(forgetful) < majority(len(move.electorate)):
+        yield f"{', '.join(topology.names(forgetful))}: votes were lost; if that lasts, see `kvstore cluster recover`"
+    if topology.is_ending:
+        return
+    arriving = gaining(topology, move).union(move.joining)
+    leaving = topology.leaving.difference(move.given_up)
+    for slot in sorted(arriving | leaving):
+        name, report = topology.name_of(slot), reports.get(slot)
+        if report is None:
+            way_out = "recover" if move.is_forced else "abort"
+            yield f"{name}: it does not answer at {topology.by_slot[slot].peer}; if it stays away, {way_out}"
+        elif slot in arriving and (reason := _why_not_ready(topology, report, reports)) is not None:
+            yield f"{name}: {reason}"
+        elif slot in leaving and report.owes and move.phase is Phase.STREAMING:
+            yield f"{name}: it hands on {report.owes} weak writes that it keeps for others"
+
+
+def _why_not_ready(topology: Topology, report: Reported, reports: Reports) -> str | None:
+    """Why a member can't take partitions now."""
+    if report.fitness:
+        return "; ".join(WORDS[bar] for bar in Bar(report.fitness))
+    if topology.move is None or topology.move.phase is not Phase.ADMITTING:
+        return None
+    if not report.is_tidy:
+        return "it makes sure that nothing is left in its folder of partitions that it does not hold"
+    if unreached := reports.keys() & report.unreached:
+        return f"it does not reach {', '.join(topology.names(unreached))}"
+    return None
+
+
+def is_calm(topology: Topology, reports: Reports) -> bool:
+    """Whether no request would notice the next epoch. Nothing but that rests on it."""
+    is_linked = not any(reports.keys() & report.unreached for report in reports.values())
+    is_owed = topology.is_ending and any(reports[slot].owes for slot in reports.keys() & topology.leaving)
+    return is_linked and not is_owed and all(report.is_quiet for report in reports.values())

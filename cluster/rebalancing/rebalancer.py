@@ -1,0 +1,160 @@
+"""The mover: one node's part in a change, and, if it is the first fit one of the electorate, the steps of the whole.
+
+Who takes the steps remembers nothing: it asks all members how far they are, and proposes the next epoch when nothing
+stands against it. So when it dies the next one goes on, and two at once do no harm.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+
+from kvstore.cluster.coordination.hints import Hints
+from kvstore.cluster.coordination.services import Parts
+from kvstore.cluster.coordination.writing.displaced_writes import MergeBack
+from kvstore.cluster.link.transport import ask
+from kvstore.cluster.membership.epochs import advanced
+from kvstore.cluster.membership.topology import Phase, Topology
+from kvstore.cluster.protocol.messages import Respond, Unfit
+from kvstore.cluster.protocol.rebalancing_messages import Report, Reported
+from kvstore.cluster.rebalancing import readiness
+from kvstore.cluster.rebalancing.outcomes import ChangeError
+from kvstore.cluster.rebalancing.partition_source import Holdings
+from kvstore.cluster.rebalancing.readiness import Reports
+from kvstore.cluster.rebalancing.stream import Stream
+from kvstore.cluster.rebalancing.throttle import Pace
+from kvstore.cluster.rebalancing.topology_register import Cell, EpochEnded, TopologyRegister
+
+LOOK_S, IDLE_LOOK_S = 0.1, 0.5
+"""Between two looks at a change, and at whether there is one."""
+ANSWER_S = 2.0
+SHARING = 3
+"""Nodes that share one pace at most: where more are at work, they mostly work on other replica sets."""
+PATIENCE_S = 5.0
+"""How long an epoch waits for the requests of the one before: as long as they have, unless they ask for more."""
+
+
+class Mover:
+    """One node's."""
+
+    def __init__(
+        self,
+        parts: Parts,
+        register: TopologyRegister,
+        pace: Pace,
+        hints: Hints,
+        merge_back: MergeBack,
+        above_all: Callable[[], int],
+        are_watches_behind: Callable[[], bool],
+    ) -> None:
+        """above_all(): no ballot that was given out up to now is above this one."""
+        self._are_watches_behind = are_watches_behind
+        self._parts, self._register, self._pace, self._above_all = parts, register, pace, above_all
+        self._hints, self._merge_back, self._now_s = hints, merge_back, parts.context.clock.monotonic_s
+        self.holdings = Holdings(parts, pace)
+        self._stream: Stream | None = None
+        self._streaming: asyncio.Task[None] | None = None
+        self._shedding: asyncio.Task[None] | None = None
+        self._debts: set[tuple[bytes, int]] | None = None
+        """What was kept aside here when all partitions were streamed."""
+        self._entered_s = self._now_s()
+
+    # -- this node's part --------------------------------------------------------------------------------------
+
+    def entered(self) -> None:
+        """Ends its work of the last epoch, if there was any, and begins that of this one."""
+        parts, move = self._parts, self._parts.topology().move
+        if self._streaming is not None:
+            self._streaming.cancel()
+        self._entered_s, self._stream, self._debts = self._now_s(), None, None
+        self._pace.share = 1 / SHARING
+        if move is not None and move.phase is Phase.STREAMING:
+            self._pace.share = 1 / min(len(readiness.gaining(parts.topology(), move)) or SHARING, SHARING)
+            self._stream = Stream(parts, self._pace)
+            self._streaming = parts.tasks.spawn(self._stream.run(), "stream partitions")
+        self.tidy_up()
+
+    def tidy_up(self) -> None:
+        """Begins anew to drop what it does not hold. Who was given up for dead keeps all: it may be wanted some day."""
+        parts, topology = self._parts, self._parts.topology()
+        if self._shedding is not None:
+            self._shedding.cancel()
+        has_handed_on = any(one.slot == parts.slot and not one.is_given_up for one in topology.former)
+        is_given_up = topology.move is not None and parts.slot in topology.move.given_up
+        sheds = topology.is_changed and (has_handed_on or parts.slot in topology.by_slot) and not is_given_up
+        self._shedding = parts.tasks.spawn(self.holdings.shed(), "drop what has moved") if sheds else None
+
+    def report(self, request: Report, respond: Respond, token: int) -> None:
+        """Tells how far it is, once its epoch is on disk, and what it has pushed out by now."""
+        parts, topology = self._parts, self._parts.topology()
+
+        def tell() -> None:
+            is_same = parts.topology() is topology
+            respond(token, self._reported(topology, request) if is_same else Unfit("it is in another epoch"))
+
+        parts.commits.when(parts.commits.ticket, tell)
+
+    def _reported(self, topology: Topology, request: Report) -> Reported:
+        parts, stream = self._parts, self._stream
+        is_quiet = all(conversation.epoch >= topology.epoch for conversation in parts.context.sweeper)
+        return Reported(
+            fitness=parts.fitness.bars,
+            is_voting=not self._register.is_forgotten,
+            is_tidy=self._shedding is None or self._shedding.done(),
+            is_quiet=is_quiet and not self._are_watches_behind(),
+            unreached=[slot for slot in topology.by_slot if not parts.context.transport.is_alive(slot)],
+            owes=self._owes(topology, request) if parts.slot in topology.leaving else 0,
+            shares=stream.shares if stream else {},
+            keys=stream.streamed.keys if stream else 0,
+            bytes=stream.streamed.bytes if stream else 0,
+            waits=stream.waits if stream else "",
+        )
+
+    def _owes(self, topology: Topology, request: Report) -> int:
+        """Under load something is always kept aside; the last step waits only for what may be nowhere else."""
+        if topology.is_ending:
+            return len(self._hints) + len(self._merge_back) + len(self._parts.context.sweeper)
+        if self._debts is None and request.is_streamed and not self._hints.soles:
+            self._debts = self._merge_back.kept()
+        return self._hints.soles if self._debts is None else len(self._debts & self._merge_back.kept())
+
+    # -- the steps of the whole --------------------------------------------------------------------------------
+
+    async def run(self) -> None:
+        """Takes the steps that are this node's to take, for ever."""
+        parts, register, was_open = self._parts, self._register, False
+        while True:
+            await asyncio.sleep(LOOK_S if parts.topology().move or register.is_forgotten else IDLE_LOOK_S)
+            topology = parts.topology()
+            if parts.fitness.why_no_writes(needs_room=False) is not None:
+                continue
+            with suppress(EpochEnded, ChangeError):
+                if register.is_forgotten:
+                    await register.relearn(self._above_all)
+                if was_open and register.is_open:  # whoever proposed it has died
+                    await register.change(topology)
+                if topology.move is not None and parts.context.roster.primary_of(topology.electorate) == parts.slot:
+                    await self._step(topology)
+            was_open = register.is_open
+
+    async def _step(self, topology: Topology) -> None:
+        reports = await self.reports(topology)
+        if topology.move is not None and topology.move.phase is Phase.STREAMING:
+            if not readiness.is_streamed(topology, reports):
+                return
+            reports = await self.reports(topology, Report(is_streamed=True))
+        is_patient = self._now_s() - self._entered_s < PATIENCE_S
+        if any(readiness.obstacles(topology, reports)) or (is_patient and not readiness.is_calm(topology, reports)):
+            return
+        keys, size = sum(one.keys for one in reports.values()), sum(one.bytes for one in reports.values())
+        await self._register.change(topology, lambda _: Cell(following=advanced(topology, keys, size)))
+
+    async def reports(self, topology: Topology, request: Report | None = None) -> Reports:
+        """Of all members that answer in that epoch. Raises EpochEnded."""
+        context = self._parts.context
+        slots = list(filter(context.roster.can_move, topology.by_slot))
+        answers = await asyncio.gather(*(ask(context.transport, slot, request or Report(), ANSWER_S) for slot in slots))
+        if self._parts.topology() is not topology:
+            raise EpochEnded
+        return {slot: answer for slot, answer in zip(slots, answers, strict=True) if isinstance(answer, Reported)}

@@ -1,0 +1,224 @@
+"""The topology as a strong register: each epoch has one cell, in which its electorate decides the next.
+
+The cell is run by the acceptor and the proposer of every key, and holds the steps that are staged until it holds a
+topology; from then on it never changes. So of two commits, or of the last step and an abort, one wins. Whoever knows
+the next epoch votes in this one no more, and tells of the next instead.
+
+A member that lost its memory has forgotten its votes here, too, and learns them from the others before it gives any.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from functools import partial
+
+import msgspec
+
+from kvstore.cluster.coordination.driver import Context, Drive
+from kvstore.cluster.coordination.services import Parts
+from kvstore.cluster.link.connections import LOST_UNSENT, OnAnswer
+from kvstore.cluster.membership.steps import Step
+from kvstore.cluster.membership.topology import Topology
+from kvstore.cluster.model.changes import SETTLE, Compute, Settle
+from kvstore.cluster.model.consistency import majority
+from kvstore.cluster.protocol.acceptor import Acceptor
+from kvstore.cluster.protocol.messages import Accept, Held, OnTopology, Prepare, Read, Reply, Request, Respond, Unfit
+from kvstore.cluster.protocol.prepared import PreparedBallots
+from kvstore.cluster.protocol.proposer import Chosen, Proposer, Refuted, Uncertain
+from kvstore.cluster.rebalancing.outcomes import ChangeUnavailable, ChangeUnknown
+from kvstore.cluster.runtime.tasks import settle
+from kvstore.storage.ballot import NONE
+from kvstore.storage.record import Record, ReplicaState
+
+CELL = "next_topology"
+"""The fact with this member's votes: the epoch, and its state as an acceptor of that epoch's cell."""
+FORGOTTEN = "next_topology_forgotten"
+"""The fact that is not empty while they have to be learned anew."""
+DECIDE_S = 4.0
+
+
+class Cell(msgspec.Struct, frozen=True):
+    """What the electorate of one epoch has agreed on."""
+
+    staged: tuple[Step, ...] = ()
+    following: Topology | None = None
+
+
+class EpochEnded(Exception):
+    """This node has entered the next one, whoever proposed it."""
+
+
+_encode = msgspec.msgpack.Encoder().encode
+_decode_cell = msgspec.msgpack.Decoder(Cell).decode
+_decode_votes = msgspec.msgpack.Decoder(tuple[int, ReplicaState]).decode
+
+
+class TopologyRegister:
+    """One member's side of it, as acceptor and as proposer."""
+
+    def __init__(self, parts: Parts, learn: Callable[[Topology], None]) -> None:
+        """learn is told of a topology that is chosen."""
+        self._parts, self._learn, self._acceptor = parts, learn, Acceptor()
+        usual = parts.context
+        self._context = Context(_ToCells(usual), usual.ballots, usual.clock, usual.random, usual.roster)
+        noted = parts.engine.facts.get(CELL)
+        self._epoch, self._state = _decode_votes(noted) if noted else (0, ReplicaState())
+        self.is_forgotten = bool(parts.engine.facts.get(FORGOTTEN))
+
+    # -- voting ------------------------------------------------------------------------------------------------
+
+    @property
+    def state(self) -> ReplicaState:
+        """What this member has promised and accepted in its epoch."""
+        return self._state if self._epoch == self._parts.topology().epoch else ReplicaState()
+
+    @property
+    def is_open(self) -> bool:
+        """Whether it has accepted a next topology, and does not know what became of that."""
+        return _cell_of(self.state.record).following is not None
+
+    def handle(self, message: OnTopology, respond: Respond, token: int) -> None:
+        """Decides; respond(token, reply) follows when that is on disk."""
+        request, commits = message.request, self._parts.commits
+        reply: Reply
+        if (reason := self._why_not(request.key)) is not None:
+            reply = Unfit(reason)
+        elif isinstance(request, Read):
+            reply = Held(self.state.record, False)
+        else:
+            state, acceptor = self.state, self._acceptor
+            decision = (
+                acceptor.prepare(state, request) if isinstance(request, Prepare) else acceptor.accept(state, request)
+            )
+            reply = decision.reply
+            if decision.state is not state:
+                self._keep(decision.state)
+        commits.when(commits.ticket, partial(respond, token, reply))
+
+    def _why_not(self, key: bytes) -> str | None:
+        if key != _key_of(self._parts.topology()):
+            return "it is in another epoch"
+        if self.is_forgotten:
+            return "it lost its memory, and has not learned its votes anew"
+        return self._parts.fitness.why_no_writes(needs_room=False)
+
+    def _keep(self, state: ReplicaState) -> None:
+        self._epoch, self._state = self._parts.topology().epoch, state
+        self._context.ballots.absorb(state.promised)
+        self._parts.commits.set_fact(CELL, _encode((self._epoch, state)))
+
+    # -- proposing ---------------------------------------------------------------------------------------------
+
+    async def change(self, topology: Topology, function: Callable[[Cell], Cell] = lambda cell: cell) -> Cell:
+        """The cell of that epoch, once a majority has what the function makes of it; that may be applied twice.
+
+        Raises EpochEnded where it holds a topology, ChangeUnavailable or ChangeUnknown.
+        """
+        if (reason := self._parts.fitness.why_no_writes(needs_room=False)) is not None:
+            raise ChangeUnavailable(f"This node can't propose anything: {reason}. Nothing was changed; ask another")
+
+        def applied(value: bytes | None, _: int) -> bytes | None:
+            before = _decode_cell(value) if value else Cell()
+            after = self.changed(before, function)
+            return None if after == before else _encode(after)
+
+        slots, was_sent = topology.electorate, False
+        deadline_s = self._context.clock.monotonic_s() + DECIDE_S
+        while self._context.clock.monotonic_s() < deadline_s:
+            proposer = self._proposer(topology, Compute(applied, 0, ""), majority(len(slots)))
+            end = await self._run(topology, proposer, slots, deadline_s)
+            if isinstance(end, Chosen | Refuted):
+                return self._chosen(end.record)
+            was_sent = was_sent or proposer.sent is not None
+        few = f"No majority of the members ({majority(len(slots))} of {', '.join(topology.names(slots))}) has answered"
+        if was_sent:
+            raise ChangeUnknown(f"{few} in time. It may take effect, now or later; `kvstore cluster plan` tells")
+        raise ChangeUnavailable(
+            f"{few}. Nothing was changed; bring them back, or, if they or their folders are gone for good, see "
+            "`kvstore cluster recover`"
+        )
+
+    def changed(self, cell: Cell, function: Callable[[Cell], Cell]) -> Cell:
+        """A cell that holds a topology stays as it is."""
+        return cell if cell.following is not None else function(cell)
+
+    def _chosen(self, record: Record | None) -> Cell:
+        cell = _cell_of(record)
+        if cell.following is not None:
+            self._learn(cell.following)
+            raise EpochEnded
+        return cell
+
+    def _proposer(self, topology: Topology, change: Compute | Settle, needed: int, above: int = NONE) -> Proposer:
+        ballots, nothing = self._context.ballots, PreparedBallots(lambda _: None)
+        return Proposer(
+            _key_of(topology), change, majority=needed, tick=lambda low: ballots.tick(max(low, above)), prepared=nothing
+        )
+
+    async def _run(
+        self, topology: Topology, proposer: Proposer, slots: tuple[int, ...], deadline_s: float
+    ) -> Chosen | Refuted | Uncertain | None:
+        """None where the time is up. Raises EpochEnded."""
+        ended: asyncio.Future[Chosen | Refuted | Uncertain | None] = asyncio.get_running_loop().create_future()
+        if self._parts.topology() is topology:
+            on_end = partial(settle, ended)
+            Drive(self._context, proposer.key, proposer.run(), slots, deadline_s, on_end, partial(on_end, None)).start()
+            await ended
+        if self._parts.topology() is not topology:
+            raise EpochEnded
+        return ended.result()
+
+    def entered(self) -> None:
+        """The next epoch has begun: what is proposed for the last one is in vain."""
+        for conversation in self._context.sweeper:
+            conversation.deadline_s = self._context.clock.monotonic_s()
+
+    # -- losing one's memory -----------------------------------------------------------------------------------
+
+    def forget(self) -> None:
+        """This node has lost its memory."""
+        self.is_forgotten = True
+        self._parts.commits.set_fact(FORGOTTEN, b"yes")
+
+    async def relearn(self, above_all: Callable[[], int]) -> None:
+        """Tries a round without this member, as repair/amnesia/rounds.py does for a key. Raises EpochEnded."""
+        topology, own, roster = self._parts.topology(), self._parts.slot, self._context.roster
+        size, others = len(topology.electorate), tuple(slot for slot in topology.electorate if slot != own)
+        needed = size - majority(size) + 1 if own in topology.electorate else majority(size)
+        if others:
+            if sum(map(roster.can_move, roster.writable(others, needs_room=False))) < needed:
+                return
+            proposer = self._proposer(topology, SETTLE, needed, above_all())
+            end = await self._run(topology, proposer, others, self._context.clock.monotonic_s() + DECIDE_S)
+            if not isinstance(end, Refuted):
+                return
+            self._keep(self._acceptor.restore(self.state, end.record, self._context.ballots.highest).state)
+            self._chosen(end.record)
+        self.is_forgotten = False
+        self._parts.commits.set_fact(FORGOTTEN, b"")
+
+
+class _ToCells:
+    """The Transport by which a proposer's requests come to cells, and not to replicas."""
+
+    def __init__(self, context: Context) -> None:
+        self._context = context
+
+    def send(self, slot: int, request: Request, on_answer: OnAnswer) -> None:
+        assert isinstance(request, Read | Prepare | Accept), "a proposer asks for nothing else"
+        if self.is_alive(slot):
+            self._context.transport.send(slot, OnTopology(request), on_answer)
+        else:
+            asyncio.get_running_loop().call_soon(on_answer, slot, LOST_UNSENT)
+
+    def is_alive(self, slot: int) -> bool:
+        return self._context.roster.can_move(slot)
+
+
+def _key_of(topology: Topology) -> bytes:
+    return b"%d" % topology.epoch
+
+
+def _cell_of(record: Record | None) -> Cell:
+    return _decode_cell(record.value) if record is not None and record.value else Cell()

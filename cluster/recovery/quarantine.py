@@ -1,0 +1,199 @@
+"""Quarantine: single records that are damaged, how they are found, and how each becomes whole again.
+
+What rots on a disk is not noticed until it is read, so every row is looked at now and then. SQLite checks the structure
+of its pages, not the bits of a value; a key whose bytes rotted can't be found any more and looks like one never heard
+of. Going through all rows finds both.
+
+A record whose checksum is wrong is no absence, and its promise is gone with it. So its key takes part in nothing on
+this replica (States.damaged) until a round that leaves this replica out has settled it; what that left, and the
+round's ballot as promise, then replace what was damaged.
+
+A row that is found by its key needs no more: it stays damaged, and is found damaged after a restart too, until it is
+written anew. A row that is not, because its key or the index to it has rotted, has to be removed by its number; its key
+would then look like one never heard of, and is noted on disk before.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Mapping
+
+import msgspec
+import structlog
+
+from kvstore.cluster.coordination.services import Parts
+from kvstore.cluster.membership.health import Bar
+from kvstore.cluster.recovery.partition_recovery import Recovery
+from kvstore.cluster.recovery.rounds import Rounds
+from kvstore.cluster.runtime.clock import Clock
+from kvstore.storage.engine import CantMend, Engine, Rot, StorageError
+
+QUARANTINE = "quarantine"
+"""The fact that lists the keys whose damaged rows were removed and that are not settled yet."""
+AT_ONCE = 8
+INTERVAL_S = 0.5
+RETRY_S = 5.0
+"""Pause after a round that could not settle a key."""
+STEP_ROWS = 250
+ROWS_PER_S = 5_000
+"""Rows that a sweep looks at, at a time and in a second."""
+_UNREADABLE = -1
+"""The number that a scrub gives to what it can't read."""
+log = structlog.get_logger()
+_encode = msgspec.msgpack.Encoder().encode
+_decode = msgspec.msgpack.Decoder(dict[bytes, str]).decode
+
+
+class Quarantine:
+    """The damaged keys of one replica, and the task that recovers them."""
+
+    def __init__(self, parts: Parts, rounds: Rounds, recovery: Recovery, lose_all: Callable[[str], None]) -> None:
+        """lose_all(reason) sends the whole node into recovery: a row was lost, and nobody can say of which key."""
+        self._rounds, self._recovery, self._lose_all = rounds, recovery, lose_all
+        self._engine, self._commits = parts.engine, parts.commits
+        self._states, self._relearning = parts.replica.states, parts.replica.relearning
+        self._trees, self._fitness, self._tasks = parts.trees, parts.fitness, parts.tasks
+        self._topology, self._others, self._holds = parts.topology, parts.others, parts.holds
+        noted = parts.engine.facts.get(QUARANTINE)
+        self._noted: dict[bytes, str] = _decode(noted) if noted else {}
+        self._under_way: set[bytes] = set()
+        self._passed_over: set[int] = {0}
+        for key, reason in self._noted.items():
+            self._states.exclude(key, reason)
+
+    async def found(self, rotten: list[Rot]) -> None:
+        """A scrub has found damaged rows: their keys take part in nothing from now on, and the rows go."""
+        for rot in rotten:
+            if rot.row == 0:  # kept aside, or a hint: no acceptor's memory
+                log.error("a weak write that waited on this disk has rotted", reason=rot.reason)
+        rotten = [rot for rot in rotten if rot.row not in self._passed_over]
+        unreadable = [rot for rot in rotten if rot.row < 0]
+        if unreadable:
+            await self._bar_for_good(unreadable[0].reason)
+            return
+        keyless = [rot for rot in rotten if rot.key is None]
+        if keyless:
+            async with self._recovery.gate:
+                self._lose_all(f"the key of a row has rotted, and nothing tells whose it was: {keyless[0].reason}")
+                await self._remove([rot.row for rot in keyless])
+        keys = {rot.key: rot for rot in rotten if rot.key is not None and not self._is_in_hand(rot.key)}
+        if keys:
+            self._under_way |= keys.keys()  # the row that is removed must not be one that was restored meanwhile
+            try:
+                await self._exclude(keys)
+            finally:
+                self._under_way -= keys.keys()
+
+    async def _exclude(self, keys: Mapping[bytes, Rot]) -> None:
+        for key, rot in keys.items():
+            if key not in self._states.damaged:
+                log.error("a record is damaged; this replica takes no part for its key until it is settled anew",
+                          key=repr(key), reason=rot.reason)  # fmt: skip
+            self._states.exclude(key, rot.reason)
+            self._noted[key] = rot.reason
+        self._note()
+        await self._remove([rot.row for rot in keys.values()])
+
+    async def _remove(self, rows: list[int]) -> None:
+        """Removes rows once it is on disk that something is to be recovered for them."""
+        await self._commits.wait(self._commits.ticket)
+        try:
+            await self._commits.alone(lambda: self._engine.mend(rows))
+        except CantMend as error:
+            # They stay, and what is written anew for their keys is another row. Only a new folder is without them.
+            self._passed_over.update(rows)
+            log.error("damaged rows can't be removed; let this node start with a new folder soon", error=str(error))
+
+    async def _bar_for_good(self, reason: str) -> None:
+        """Pages can't be read, so nobody knows what was on them, and what is written beside them may fail."""
+        self._passed_over.add(_UNREADABLE)
+        advice = "move this folder away and start with a new one"
+        if self._topology().n > 1 and condemn(self._engine, reason):
+            advice = "start this node again, which sets the database aside and learns all anew from the others"
+        await self._recovery.gate.acquire()  # and never lets go: on this folder there is no recovery
+        self._lose_all(f"{reason}; {advice}")
+
+    def _is_in_hand(self, key: bytes) -> bool:
+        """Whether the key is written anew just now; if it turns out not to be, the next sweep finds it again."""
+        is_recovering = self._trees.partition_of(key) in self._fitness.recovering
+        return is_recovering or key in self._under_way or self._states.is_being_written(key)
+
+    async def run(self) -> None:
+        """Recovers what is damaged, for ever."""
+        while True:
+            await asyncio.sleep(INTERVAL_S)
+            if self._fitness.bars & (Bar.UNVERIFIED | Bar.RECOVERING):
+                continue  # it learns all of its keys anew then
+            if any(key not in self._states.damaged for key in self._noted):
+                self._noted = {key: reason for key, reason in self._noted.items() if key in self._states.damaged}
+                self._note()
+            waiting = [key for key in self._states.damaged if key not in self._under_way]
+            for key in waiting[: AT_ONCE - len(self._under_way)]:
+                self._under_way.add(key)
+                self._tasks.spawn(self._recover(key), "recover a damaged key")
+
+    async def _recover(self, key: bytes) -> None:
+        try:
+            partition, settled = self._trees.partition_of(key), None
+            if self._holds(partition) and (others := self._others(partition)):
+                settled = await self._rounds.settle(key, others, self._rounds.above_all(margin=False))
+            if settled is None:
+                await asyncio.sleep(RETRY_S)
+                return
+            await self._commits.wait(await self._relearning.restore({key: settled.record}, settled.promised))
+            log.warning("a damaged record was settled without this replica and is sound again", key=repr(key),
+                        found="nothing" if settled.record is None else "a record")  # fmt: skip
+        finally:
+            self._under_way.discard(key)
+
+    def _note(self) -> int:
+        return self._commits.set_fact(QUARANTINE, _encode(self._noted))
+
+
+def condemn(engine: Engine, reason: str) -> bool:
+    """Has a damaged database set aside at the next start; whether that could be noted."""
+    try:
+        engine.condemn(reason)
+    except OSError as error:
+        log.error("it can't be noted that the database is damaged", error=str(error))
+        return False
+    return True
+
+
+class Scrubbing:
+    """The sweeps over one node's rows: once a period, and slowly, so that requests don't feel it.
+
+    A large database takes longer than a period, and the next sweep begins when one has ended.
+    """
+
+    def __init__(
+        self, engine: Engine, clock: Clock, period_s: float, on_rot: Callable[[list[Rot]], Awaitable[None]]
+    ) -> None:
+        """on_rot is told of damaged rows, and awaited before the sweep goes on."""
+        self._engine, self._clock, self._period_s, self._on_rot = engine, clock, period_s, on_rot
+        self.rows = 0
+        """Rows looked at since the start."""
+
+    async def run(self) -> None:
+        """Sweeps, for ever."""
+        while True:
+            began_s = self._clock.monotonic_s()
+            try:
+                await self.sweep()
+            except StorageError as error:
+                log.error("the scrub could not read; it tries again with its next sweep", error=str(error))
+            except Exception:
+                log.exception("a scrub failed; it tries again with its next sweep")
+            await asyncio.sleep(max(self._period_s - (self._clock.monotonic_s() - began_s), self._period_s / 10))
+
+    async def sweep(self) -> None:
+        """Looks at every row once."""
+        last: int | None = 0
+        while last is not None:
+            page = await self._engine.scrub(last, STEP_ROWS)
+            self.rows += page.checked
+            if page.rotten:
+                await self._on_rot(page.rotten)
+            last = page.last
+            if last is not None:
+                await asyncio.sleep(STEP_ROWS / ROWS_PER_S)

@@ -1,0 +1,197 @@
+"""Verification: a node that starts takes part in nothing until it is clear that its memory is whole.
+
+An acceptor that forgot what it promised or accepted may make two majorities that share no memory. It can't know by
+itself that its folder is empty, foreign or older than it was; so it asks. Until a majority of the members, itself
+included, have told what they remember of it, it is unverified; one who remembers more, then or at any later time,
+sends it into recovery (recovery.py).
+
+A node recovers, besides, where its log was cut short by damage, where an earlier recovery was not finished, where
+another process came up as this member after it, and where a row has rotted that nothing can tell the key of.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable
+from enum import Enum, IntEnum
+
+from kvstore.cluster.membership.health import Bar
+from kvstore.cluster.model.consistency import majority
+from kvstore.cluster.protocol.messages import Remembered
+
+NO_BARS = Bar(0)
+UNVERIFIED_FROM = "unverified_from"
+"""The fact that says with which commit sequence an unverified run began; empty once a run was verified. A folder that
+went back in time must not get past what the others remember by what it commits while it still asks."""
+PLACE = "place"
+"""The fact that says on which disk and since when this folder is, in a way that no copy of it shares. A folder that is
+elsewhere now may be an older state of itself, of which only some have heard: see Verification. Behind a blank stands
+where it was before, if it was ever put back from a copy, or moved."""
+RECOVERY = "recovery"
+"""The fact that says why a recovery was begun; empty when there is none, or when it is finished."""
+
+_WAY_OUT = ", put back from a copy (if all members were, start each of them with --new-cluster)"
+
+
+class Standing(Enum):
+    """What a node knows of its own memory."""
+
+    UNVERIFIED = "not enough members have said what they remember"
+    WHOLE = "nobody remembers more"
+    LOST = "it lost some of it"
+
+
+class Recall(IntEnum):
+    """How well a member remembers another one."""
+
+    FAINT = 0
+    """Its own folder was copied or moved since it ran last; or it does not say, as older versions don't."""
+    EXACT = 1
+    AT_LEAST = 2
+    """It has started anew since it heard that one, and what was heard last was not written down: there may be more."""
+
+
+class Verification:
+    """Compares what others remember of this node with what it began with. Pure."""
+
+    def __init__(
+        self,
+        own_slot: int,
+        members: Callable[[], Iterable[int]],
+        name_of: Callable[[int], str],
+        *,
+        incarnation: str,
+        began_with: int,
+        sets: Callable[[], Iterable[Collection[int]]] | None = None,
+    ) -> None:
+        """members: all slots. began_with: the commit sequence of this folder when it was opened.
+
+        sets: for a folder that was copied or moved since its node ran last, the replica sets that it is in. Of a write
+        that it forgot only the others of one majority may have heard; so one of every such majority has to answer.
+        """
+        self._own_slot, self._members, self._name_of = own_slot, members, name_of
+        self._incarnation, self._began_with, self._sets = incarnation, began_with, sets
+        self._answered: set[int] = set()
+        self._recalls: dict[int, int] = {}
+        self._is_recovered = False
+        self.standing = Standing.UNVERIFIED
+        self.reason = ""
+        """Why the memory is known to be incomplete."""
+
+    def answered(
+        self,
+        slot: int,
+        remembered: Remembered | None,
+        bars: Bar = NO_BARS,
+        *,
+        is_noted: bool = True,
+        recall: int = Recall.FAINT,
+    ) -> Standing:
+        """A member has told what it remembers; None is an answer. Gives where that leaves this node.
+
+        bars: what stood against that member as it said so. One that lost its own memory has none of this node either.
+        One that is unverified may have gone back in time, and what it remembers with it: that it remembers more counts
+        once it is known to be whole, and until then it has not answered. (Else an old folder would send a member that
+        has long recovered into recovery once more, and the two would wait for each other for ever.)
+
+        is_noted: whether that member has this one on its disk. One that has not may forget that it was asked, and say
+        "nothing" to the next folder, too; so it has not answered. That it remembers more counts all the same.
+        """
+        if bars & Bar.RECOVERING:
+            if self._is_all_that_is_left(slot):
+                self._answered.add(slot)
+            return self.look()
+        reason = self._contradiction(slot, remembered)
+        if reason is not None and bars & Bar.UNVERIFIED:
+            return self.look()
+        if reason is not None:
+            self.lose(reason)
+        if is_noted:
+            self._answered.add(slot)
+            self._recalls[slot] = recall
+        return self.look()
+
+    def _is_all_that_is_left(self, recovering: int) -> bool:
+        """Of two members: nobody else could remember this one, and the other can recover from nobody else. Not where
+        this folder is new or a copy, for then both have lost something."""
+        return set(self._members()) == {self._own_slot, recovering} and self._began_with > 0 and not self.is_copied
+
+    def look(self) -> Standing:
+        """Where this node stands by now."""
+        if self.standing is Standing.UNVERIFIED and self._are_enough(self._answered):
+            self.standing = Standing.WHOLE
+            self._doubt()
+        return self.standing
+
+    def _doubt(self) -> None:
+        """A copied folder is older, for all that is known, where those who could tell have forgotten how far it was.
+
+        It is taken to be whole all the same where the others are too few to do without it, or were copied themselves.
+        """
+        unsure = [slot for slot, recall in self._recalls.items() if recall == Recall.AT_LEAST]
+        sure = {slot for slot, recall in self._recalls.items() if recall != Recall.FAINT}
+        if self.is_copied and unsure and len(sure) >= majority(len(set(self._members()))) and self._are_enough(sure):
+            self.lose(
+                "its folder was copied or moved since it ran last, and may be an older state of itself: "
+                f"{self._name_of(unsure[0])} has started anew since then, and does not know how far it was"
+            )
+
+    @property
+    def is_copied(self) -> bool:
+        """Whether the folder was copied or moved since its node ran last."""
+        return self._sets is not None
+
+    def _are_enough(self, answered: Collection[int]) -> bool:
+        members, others = set(self._members()), set(answered) - {self._own_slot}
+        if len(others & members) + 1 < majority(len(members)):
+            return False
+        sets = [set(slots) for slots in self._sets()] if self._sets is not None else []
+        return all(len(others & slots) > len(slots) - majority(len(slots)) for slots in sets if len(slots) > 1)
+
+    def lose(self, reason: str) -> None:
+        """It is known, for this reason, that the memory is not whole."""
+        if self.standing is not Standing.LOST:
+            self.standing, self.reason = Standing.LOST, reason
+
+    def recovered(self) -> None:
+        """All is learned anew: what was remembered of earlier times says nothing any more."""
+        self.standing, self.reason, self._is_recovered = Standing.WHOLE, "", True
+
+    @property
+    def question(self) -> str:
+        """For whose answer an unverified node waits, in words."""
+        members = sorted(self._members())
+        silent = [self._name_of(slot) for slot in members if slot not in self._answered | {self._own_slot}]
+        if self._sets is not None:
+            return (
+                "this node's folder was copied or moved since it ran last, and may be older than what it has promised; "
+                "until the others have told what they remember of it, it takes part in nothing. "
+                f"Not heard yet: {', '.join(silent)}"
+            )
+        return (
+            "this node has just started and asks the others what they remember of it; until a majority "
+            f"({majority(len(members))} of {len(members)}, itself included) has answered it takes part in nothing. "
+            f"Not heard yet: {', '.join(silent)}"
+        )
+
+    def _contradiction(self, slot: int, remembered: Remembered | None) -> str | None:
+        if remembered is None:
+            return None
+        name = self._name_of(slot)
+        if remembered.is_superseded:
+            return f"another process works as this member, as {name} has heard: on a copy of this folder, perhaps"
+        if self._is_recovered:
+            return None
+        if remembered.was_recovering:
+            return (
+                f"{name} remembers that this member was recovering before this run, and did not hear that it finished; "
+                "what it voted for meanwhile may be in another folder"
+            )
+        if remembered.incarnation != self._incarnation:
+            return f"{name} remembers this member with another folder, {remembered.incarnation}; this one is new to it"
+        if remembered.commit_sequence > self._began_with:
+            way_out = "" if self._sets is None else _WAY_OUT
+            return (
+                f"{name} remembers {remembered.commit_sequence} transactions of this folder, and it began with "
+                f"{self._began_with}: it is an older state of itself{way_out}"
+            )
+        return None

@@ -1,0 +1,324 @@
+"""Raising floors: every node does it now and then for the partitions of which it is the first fit replica, and all
+members have a part in it.
+
+The steps (gate, compare, confirm, purge), and why each: __init__.py.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable, Mapping
+from functools import partial
+
+import structlog
+
+from kvstore.cluster.coordination.services import Parts
+from kvstore.cluster.link.transport import ask
+from kvstore.cluster.monitors.disk import Reclaiming
+from kvstore.cluster.protocol.messages import Answer, Reply, Request, Respond, Unfit
+from kvstore.cluster.protocol.repair_messages import Confirm, Gate, Gated, Purge, Purged
+from kvstore.cluster.repair.anti_entropy.comparison import Comparing
+from kvstore.cluster.repair.anti_entropy.peer_session import Asking
+from kvstore.cluster.repair.anti_entropy.stats import Tally
+from kvstore.cluster.repair.tombstone_gc.safe_watermark import holds_back, shortest_purge_after_s
+from kvstore.storage.ballot import EPOCH_MS, NONE, ballot_of, unix_ms_of
+from kvstore.storage.engine import StorageError
+
+PURGE_AFTER_S = 180.0
+"""How old a deletion is when it is purged, unless it is set."""
+PASS_S = 10.0
+"""Between two passes over the partitions."""
+ANSWER_S = 5.0
+PURGED_S = 30.0
+"""A replica may have thousands of rows to drop before it answers."""
+ASK_OTHERS_EVERY = 30
+"""A partition of which this node has nothing to purge may be different elsewhere: it is asked about in one of so many
+passes."""
+CHANGING = "the members are changing"
+Oldest = Mapping[str, Callable[[int], int | None]]
+"""What a member may still owe to somebody, in words -> the lowest origin of it in a partition, None for nothing."""
+log = structlog.get_logger()
+
+
+class _HeldBack(Exception):
+    """The floor can't be raised this time; says why."""
+
+
+class Floors:
+    """One node's part in deleting for good."""
+
+    def __init__(self, parts: Parts, comparing: Comparing, purge_after_s: float, clock_offset_max_s: float) -> None:
+        """Raises ValueError when deletions would be purged sooner than is sensible."""
+        shortest_s = shortest_purge_after_s(clock_offset_max_s)
+        if purge_after_s < shortest_s:
+            raise ValueError(f"deletions must be at least {shortest_s:g} s old when they are purged")
+        self._parts, self._comparing, self._purge_after_s = parts, comparing, purge_after_s
+        self._passes = 0
+        self._purgeable_at_start_s = parts.context.clock.monotonic_s() - max(purge_after_s - clock_offset_max_s, 0.0)
+        self.held_back_by: dict[int, str] = {}
+        """Partition -> why its floor could not be raised, when that was last tried; only those led by this node."""
+
+    async def run(self) -> None:
+        """Raises floors, for ever."""
+        while True:
+            await asyncio.sleep(PASS_S * (0.75 + self._parts.context.random.random() / 2))
+            try:
+                await self.pass_over()
+            except Exception:
+                log.exception("a pass over the floors failed")
+
+    async def pass_over(self) -> None:
+        """Looks once at all partitions of which this node is the first fit replica."""
+        parts = self._parts
+        parts.replica.gates.expire(parts.context.clock.monotonic_s())
+        self._passes += 1
+        asks_others = self._passes % ASK_OTHERS_EVERY == 0
+        purged = 0
+        for partition, slots in enumerate(parts.topology().replica_slots):
+            leader = next(iter(parts.context.roster.writable(slots, needs_room=False)), None)
+            if leader != parts.slot:
+                self.held_back_by.pop(partition, None)
+                continue
+            try:
+                purged += await self._raise(partition, slots, asks_others)
+                self.held_back_by.pop(partition, None)
+            except _HeldBack as why:
+                self.held_back_by[partition] = str(why)
+            except StorageError as error:
+                self.held_back_by[partition] = str(error)
+                log.error("a floor can't be raised", partition=partition, error=str(error))
+        if purged:
+            log.info("deleted for good", rows=purged)
+
+    def age_s(self, partition: int) -> float | None:
+        """How long ago lies what the floor of a partition covers; None where nothing was purged yet."""
+        floor = self._parts.marks.floors.get(partition)
+        return None if floor is None else max(self._parts.context.ballots.now_ms() - unix_ms_of(floor), 0) / 1000
+
+    def highest_before_start(self) -> int:
+        """Return an upper bound of the floors that this node can have confirmed before it started.
+
+        A restart forgets the seals, but the other replicas may still purge up to such a floor.
+        """
+        context = self._parts.context
+        return context.ballots.since(int((context.clock.monotonic_s() - self._purgeable_at_start_s) * 1000))
+
+    def _floor(self) -> int | None:
+        """The ballot to raise a floor to: no two nodes ever take the same."""
+        ms = self._parts.context.ballots.now_ms() - int(self._purge_after_s * 1000)
+        return ballot_of(ms, 0, self._parts.slot) if ms > EPOCH_MS else None
+
+    async def _raise(self, partition: int, slots: tuple[int, ...], asks_others: bool) -> int:
+        """Raises the floor of one partition, if there is anything to purge; how many rows went here.
+
+        Raises _HeldBack.
+        """
+        parts, floor = self._parts, self._floor()
+        if floor is None or floor <= parts.marks.floors.get(partition, 0):
+            return 0
+        places = parts.trees.places_of(partition)
+        if not asks_others and not await parts.engine.purgeable(*places, floor, unix_ms_of(floor)):
+            return 0
+        topology = parts.topology()
+        if topology.move is not None or topology.replica_slots[partition] != slots:
+            raise _HeldBack(CHANGING)
+        members = list(topology.by_slot)
+        self._refuse_without(members)
+        if not await self._gate(members, Gate(partition, floor)):
+            return 0
+        for slot in slots:
+            if slot != parts.slot:
+                await self._compare(slot, partition, floor)
+        await self._gate(members, Confirm(partition, floor))
+        if parts.topology() is not topology:
+            raise _HeldBack(CHANGING)
+        return await self._purge(slots, Purge(partition, floor))
+
+    def _refuse_without(self, members: Iterable[int]) -> None:
+        is_fit = partial(self._parts.context.roster.is_writable, needs_room=False)
+        away = [self._name(slot) for slot in members if not is_fit(slot)]
+        if away:
+            raise _HeldBack(f"{', '.join(away)} can't be asked: away, or unfit")
+
+    async def _gate(self, members: list[int], request: Gate | Confirm) -> int:
+        """Puts the gate up everywhere, or asks whether it has held; how many rows would go."""
+        purgeable = 0
+        for slot, answer in (await self._ask(members, request, ANSWER_S)).items():
+            if not isinstance(answer, Gated):
+                raise _HeldBack(f"{self._name(slot)} {_words(answer)}")
+            if not answer.is_clear:
+                raise _HeldBack(f"{self._name(slot)}: {answer.reason}")
+            purgeable += answer.purgeable
+        return purgeable
+
+    async def _compare(self, slot: int, partition: int, floor: int) -> None:
+        """Compares this replica with another, down to the last key."""
+        parts, name = self._parts, self._name(slot)
+        found = await self._comparing.find(Asking(parts.context, slot, parts.slot, Tally()), [partition])
+        if found is None:
+            raise _HeldBack(f"{name} can't be compared with")
+        old = [one for one in found.differences if holds_back([one.here, one.there], floor)]
+        if old:
+            raise _HeldBack(f"{name} differs in {len(old)} keys that are as old as the floor")
+        if found.left_out:
+            raise _HeldBack(f"{name} differs too much to be compared to the end")
+
+    async def _purge(self, slots: tuple[int, ...], purge: Purge) -> int:
+        """Who does not answer has kept its seal, and will hear of the floor when roots are compared."""
+        rows = 0
+        for slot, answer in (await self._ask(slots, purge, PURGED_S)).items():
+            if not isinstance(answer, Purged):
+                log.info("a replica purges later", peer=self._name(slot), partition=purge.partition, why=_words(answer))
+            elif slot == self._parts.slot:
+                rows = answer.rows
+        return rows
+
+    async def _ask(self, slots: Iterable[int], request: Request, timeout_s: float) -> dict[int, Answer]:
+        """Sends one request to all of them at once; what has not come in time is lost."""
+        asked, transport = list(slots), self._parts.context.transport
+        answers = await asyncio.gather(*(ask(transport, slot, request, timeout_s) for slot in asked))
+        return dict(zip(asked, answers, strict=True))
+
+    def _name(self, slot: int) -> str:
+        return self._parts.topology().name_of(slot)
+
+
+def _words(answer: Answer) -> str:
+    """What an answer that was not hoped for says."""
+    return f"can't take part: {answer.reason}" if isinstance(answer, Unfit) else "did not answer"
+
+
+class FloorMember:
+    """A member's side: it keeps still below the ballot, says whether it has, and purges.
+
+    Every answer leaves after the commit of all that was decided before it: what a replica was compared with must not be
+    gone after a power cut.
+    """
+
+    def __init__(self, parts: Parts, oldest: Oldest) -> None:
+        self._parts, self._oldest, self._gates = parts, oldest, parts.replica.gates
+        self._reclaiming = Reclaiming(parts.engine, parts.commits, parts.tasks)
+        self._purging: set[int] = set()
+        self.purged = 0
+        """Rows that went for good since this node started."""
+
+    def handle(self, request: Gate | Confirm | Purge, respond: Respond, token: int) -> None:
+        """Answers one step; respond(token, reply) follows."""
+        reason = self._why_not(request)
+        if reason is not None:
+            respond(token, Unfit(reason))
+        elif isinstance(request, Gate):
+            self._gate(request, respond, token)
+        elif isinstance(request, Confirm):
+            commits = self._parts.commits  # what is being kept aside is noted once it is on disk
+            commits.when(commits.ticket, lambda: respond(token, self._confirm(request)))
+        elif not self._may_purge(request.partition, request.floor):
+            respond(token, Unfit("it can't say any more that it holds what it was compared with"))
+        else:
+            self._parts.tasks.spawn(self._purge(request, respond, token), "purge")
+
+    def adopt(self, partition: int, floor: int) -> None:
+        """Another replica of the partition has this floor.
+
+        If what is held here is what was compared, it is purged as if it had been asked for. Else only the floor rises,
+        and says no more than that what is absent here is absent for good: tombstones wait for the next floor.
+        """
+        if floor <= self._parts.marks.floors.get(partition, NONE) or partition in self._purging:
+            return
+        if self._parts.slot not in self._parts.topology().homes[partition]:
+            return  # the floor of a partition that moves here comes after its keys
+        if self._may_purge(partition, floor):
+            self._parts.tasks.spawn(self._purge(Purge(partition, floor), _ignore, 0), "purge")
+        else:
+            self._parts.replica.partitions.raise_floor(partition, floor)
+
+    def note(self, partition: int, origin: int) -> None:
+        """A weak write is kept from now on, for somebody or aside."""
+        if self._gates.are_any:
+            self._gates.note(partition, origin, "a write as old as the floor is being kept")
+
+    def _why_not(self, request: Gate | Confirm | Purge) -> str | None:
+        parts = self._parts
+        if not 0 <= request.partition < parts.topology().partitions:
+            return f"there is no partition {request.partition}"
+        if unix_ms_of(request.floor) >= parts.context.ballots.now_ms():
+            return "the floor lies ahead of this node's clock"
+        if parts.topology().move is not None and not isinstance(request, Purge):
+            return CHANGING
+        return parts.fitness.why_no_writes(needs_room=False)
+
+    # -- the gate ----------------------------------------------------------------------------------------------------
+
+    def _gate(self, gate: Gate, respond: Respond, token: int) -> None:
+        parts = self._parts
+        now_s = parts.context.clock.monotonic_s()
+        parts.context.ballots.absorb(gate.floor)
+        self._gates.expire(now_s)
+        self._gates.put_up(gate.partition, gate.floor, now_s)
+        parts.tasks.spawn(self._answer_gate(gate, respond, token), "answer at a gate")
+
+    async def _answer_gate(self, gate: Gate, respond: Respond, token: int) -> None:
+        # What is being kept aside at this moment is known of only once it is on disk.
+        await self._parts.commits.wait(self._parts.commits.ticket)
+        await self._parts.ballots_durable()
+        partition, floor = gate.partition, gate.floor
+        reason, purgeable = self._why_not_clear(partition, floor), 0
+        if reason is None and self._parts.holds(partition):
+            try:
+                places = self._parts.trees.places_of(partition)
+                purgeable = len(await self._parts.engine.purgeable(*places, floor, unix_ms_of(floor)))
+            except StorageError as error:
+                reason = str(error)
+        respond(token, Gated(reason is None, reason or "", purgeable))
+
+    def _confirm(self, confirm: Confirm) -> Reply:
+        partition, floor = confirm.partition, confirm.floor
+        reason = self._why_not_clear(partition, floor)
+        if reason is not None:
+            return Gated(False, reason)
+        if self._parts.holds(partition):
+            self._gates.seal(partition, floor)
+        else:
+            self._gates.take_down(partition)
+        return Gated(True)
+
+    def _why_not_clear(self, partition: int, floor: int) -> str | None:
+        """Why this member can't say that the gate has held and nothing as old is owed to anybody."""
+        parts = self._parts
+        reason = self._gates.why_not(partition, floor)
+        if reason is not None:
+            return reason
+        for what, oldest in self._oldest.items():
+            origin = oldest(partition)
+            if origin is not None and origin <= floor:
+                return f"{what} is as old as the floor"
+        if any(parts.trees.partition_of(key) == partition for key in parts.replica.states.damaged):
+            return "a record is damaged"
+        return "it is recovering the partition" if partition in parts.fitness.recovering else None
+
+    # -- the purge ---------------------------------------------------------------------------------------------------
+
+    def _may_purge(self, partition: int, floor: int) -> bool:
+        is_known = self._gates.may_purge(partition, floor) and partition not in self._parts.fitness.recovering
+        return is_known and partition not in self._purging
+
+    async def _purge(self, purge: Purge, respond: Respond, token: int) -> None:
+        partition, floor = purge.partition, purge.floor
+        self._purging.add(partition)
+        try:
+            rows, _ = await self._parts.replica.partitions.purge(partition, floor, unix_ms_of(floor))
+        except StorageError as error:
+            log.error("a partition can't be purged", partition=partition, error=str(error))
+            respond(token, Unfit(str(error)))
+            return
+        finally:
+            self._purging.discard(partition)
+        self._gates.purged(partition, floor)
+        self.purged += rows
+        if rows:
+            self._reclaiming.begin()
+        respond(token, Purged(rows))
+
+
+def _ignore(token: int, reply: Reply) -> None:
+    """Nobody asked."""

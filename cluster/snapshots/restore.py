@@ -1,0 +1,209 @@
+"""Fills an empty cluster from a backup, part by part. Any part may come again, and to any node.
+
+The old cluster went on after its backup. So every key gets a new version, above all that anybody may remember, and
+every lock is free, with a fence above all that anybody may hold.
+
+From the first part to the last, every node refuses requests for data: see restore_status.py.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Annotated
+
+from msgspec import Meta, Struct, msgpack
+from msgspec.structs import replace
+
+from kvstore.cluster.coordination.services import Parts
+from kvstore.cluster.locks.replicated_register import ReplicatedRegisters
+from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.model.locks import state
+from kvstore.cluster.model.locks.register import RegisterError
+from kvstore.cluster.model.locks.vote import vote_key
+from kvstore.cluster.model.requests import Listed, ListOutcome, ListRequest
+from kvstore.cluster.protocol.disk_full import REGISTER
+from kvstore.cluster.protocol.messages import Accept, AcceptedMany, AcceptMany
+from kvstore.cluster.protocol.snapshot_entries import RESTORE_KEY, Entry, Mark
+from kvstore.cluster.runtime.workers import work_on_all
+from kvstore.cluster.snapshots.broadcast import Answers, Refusal, TooFew, ask_all
+from kvstore.cluster.snapshots.restore_status import RestoreStatus
+from kvstore.storage.ballot import NONE, Ballot
+from kvstore.storage.record import Number
+
+LOCKS, VOTES = state.lock_key(""), vote_key("")
+ENTRIES_MAX, REGISTERS_AT_ONCE = 1_000, 32
+STEP_S, STRAGGLERS_S = 10.0, 3.0
+MARK_RETRY_S, MARK_POLL_S = 0.2, 1.0
+"""How soon the mark is read again after a failed read, and while a restore is unfinished."""
+ALONE_MS = 60_000
+"""So long no other backup takes the place of one whose restore has begun, and may have written nothing yet."""
+_ENDED = "Another command has restored all of this backup meanwhile"
+_NOT_BEGUN = (
+    "This restore did not begin here, or it was ended with --accept-partial. If the cluster was emptied meanwhile, or "
+    "the endpoints belong to two clusters, run it again"
+)
+_OTHER_UNFINISHED = (
+    "The cluster holds part of another backup, whose restore is unfinished. Restore that backup again, or start a new "
+    "cluster on empty data directories"
+)
+
+
+class Part(Struct, frozen=True, forbid_unknown_fields=True):
+    """Of a restore. The first and the last have no entries."""
+
+    backup: Annotated[str, Meta(min_length=1, max_length=64)]
+    version: Ballot = NONE
+    fence: Annotated[int, Meta(ge=0, le=1 << 62)] = 0
+    value_bytes: Number = 0
+    """These three are the highest in the whole backup."""
+    entries: Annotated[tuple[Entry, ...], Meta(max_length=ENTRIES_MAX)] = ()
+    is_last: bool = False
+    """All others are acknowledged."""
+
+
+class Restoring:
+    """One node's."""
+
+    def __init__(
+        self,
+        parts: Parts,
+        registers: ReplicatedRegisters,
+        page: Callable[[ListRequest], Awaitable[ListOutcome]],
+        status: RestoreStatus,
+        send_heartbeats: Callable[[float], Awaitable[None]],
+    ) -> None:
+        """send_heartbeats(deadline_s) returns when the live peers have received a heartbeat from this node."""
+        self._status, self._send_heartbeats = status, send_heartbeats
+        self._parts, self._context, self._registers, self._page = parts, parts.context, registers, page
+        self._mark = registers.of(RESTORE_KEY)
+
+    async def take(self, part: Part) -> None:
+        """Raises Refusal, and has written nothing; or TooFew or RegisterError, and may have written some."""
+        clock = self._context.ballots
+        if part.version >= clock.credible_max:
+            raise Refusal("The backup is more than a year ahead of this cluster's clocks; set those right")
+        if reason := self._parts.fitness.why_no_writes(needs_room=True):
+            raise TooFew(reason)
+        clock.absorb(part.version)
+        ballots = clock.ticks(ENTRIES_MAX)  # before the mark is read: a late part loses against what follows the end
+        mark = await self._read_mark()
+        if mark.backup == part.backup and mark.is_done and part.is_last:
+            await self._announce()
+            return
+        if mark.backup != part.backup or mark.is_done:
+            if part.entries or part.is_last:  # to begin with it would pass a part off as the whole
+                raise Refusal(_ENDED if mark.backup == part.backup else _NOT_BEGUN)
+            mark = await self._begin(part, mark)
+        await self._set_registers(part.entries, mark.fence)
+        await self._write([one for one in part.entries if not one.key.startswith(REGISTER)], ballots, mark.fence)
+        if part.is_last:
+            await self._exchange(mark, replace(mark, is_done=True))
+        if not part.entries:
+            await self._announce()
+
+    async def accept_partial(self) -> bool:
+        """End an unfinished restore and keep what it has written. Return False if no restore was unfinished.
+
+        Raises Refusal if a restore began or ended at the same moment, and RegisterError without a quorum.
+        """
+        mark = await self._read_mark()
+        was_unfinished = self._status.is_unfinished or not mark.is_done
+        if was_unfinished:  # The new mark names no backup, so a restore that is still running cannot report success.
+            await self._exchange(mark, Mark("", mark.fence, self._status.began_ms, True))
+        await self._announce()
+        return was_unfinished
+
+    async def follow_mark(self) -> None:
+        """Read the mark once at startup, and regularly while a restore is unfinished. Runs until it is cancelled.
+
+        Heartbeats do not cover a mark that an older release wrote, or one whose writer crashed before its next beat.
+        """
+        has_read = False
+        while True:
+            if not has_read or self._status.is_unfinished:
+                with suppress(RegisterError):
+                    await self._read_mark()
+                    has_read = True
+            await asyncio.sleep(MARK_POLL_S if has_read else MARK_RETRY_S)
+
+    async def _read_mark(self) -> Mark:
+        mark = Mark.decode(await self._mark.read(STEP_S))
+        self._status.note(mark)
+        return mark
+
+    async def _announce(self) -> None:
+        """Tell the live members now, so that they have changed their behaviour when the client gets its response."""
+        await self._send_heartbeats(self._context.clock.monotonic_s() + STEP_S)
+
+    async def _begin(self, part: Part, before: Mark) -> Mark:
+        now_ms, majority = self._context.ballots.now_ms(), self._registers.majority
+        # Locks that are free count, too: nodes remember the fences that were granted here, and would go on taking them.
+        for prefix, what in ((b"", "keys"), (VOTES, "votes"), (LOCKS, "locks that have been used")):
+            found = await self._page(ListRequest(prefix, None, 1, False, Level.STRONG, majority, STEP_S))
+            if not isinstance(found, Listed):
+                raise TooFew("too few members answer to tell whether the cluster is empty")
+            if found.entries and not before.is_done:
+                raise Refusal(_OTHER_UNFINISHED)
+            if found.entries:
+                again = ", and all of this backup was restored into it before" if before.backup == part.backup else ""
+                raise Refusal(
+                    f"The cluster is not empty: it has data ({what}){again}. Start a new one on empty folders"
+                )
+        if not before.is_done and now_ms < before.began_ms + ALONE_MS:
+            raise Refusal("Another backup is being restored; if that was given up, try again in a minute")
+        fence, began_ms = max(now_ms, part.fence + 1, before.fence), max(now_ms, self._status.began_ms + 1)
+        return await self._exchange(before, Mark(part.backup, fence, began_ms, False))
+
+    async def _exchange(self, before: Mark, after: Mark) -> Mark:
+        def exchanged(value: bytes | None, _: int) -> bytes | None:
+            return msgpack.encode(after) if Mark.decode(value) == before else None
+
+        mark = Mark.decode((await self._mark.change(exchanged, STEP_S)).value)
+        self._status.note(mark)
+        if mark.backup != after.backup:
+            raise Refusal("Another backup is being restored")
+        return mark
+
+    async def _set_registers(self, entries: Sequence[Entry], fence: int) -> None:
+        """What has been granted or decided here since the restore began stands."""
+
+        def freed(value: bytes | None, _: int) -> bytes | None:
+            return state.encode(state.LockState(fence)) if state.decode(value).fence < fence else None
+
+        def decided(decision: bytes | None, value: bytes | None, _: int) -> bytes | None:
+            return None if value else decision
+
+        async def change(key: bytes) -> None:
+            await self._registers.of(key).change(partial(decided, votes[key]) if key in votes else freed, STEP_S)
+
+        votes = {one.key: one.value for one in entries if one.key.startswith(VOTES)}
+        locks = {one.key for one in entries if one.key.startswith(LOCKS)}
+        locks.update(state.lock_key(name) for one in entries for name in one.fences or ())
+        await work_on_all([*votes, *sorted(locks)], change, REGISTERS_AT_ONCE)
+
+    async def _write(self, entries: Sequence[Entry], ballots: range, fence: int) -> None:
+        """By accepts without a prepare, as of any put that does not depend on what is there."""
+        await self._parts.ballots_durable()
+        context, topology = self._context, self._parts.topology()
+        shares: dict[int, list[Accept]] = defaultdict(list)
+        for entry, ballot in zip(entries, ballots, strict=False):
+            accept = Accept(entry.key, entry.under(ballot).bearing(dict.fromkeys(entry.fences or (), fence)), NONE)
+            for slot in topology.replicas_of(entry.key):
+                shares[slot].append(accept)
+
+        def suffice(answers: Answers) -> bool:
+            holders: dict[bytes, list[int]] = defaultdict(list)
+            for slot, answer in answers.items():
+                if isinstance(answer, AcceptedMany):
+                    for place in set(range(len(shares[slot]))).difference(answer.left):
+                        holders[shares[slot][place].key].append(slot)
+            return all(topology.votes_of(one.key)(holders[one.key]) >= topology.majority for one in entries)
+
+        alive = filter(context.transport.is_alive, shares)
+        requests = {slot: context.under(topology.epoch, AcceptMany(shares[slot])) for slot in alive}
+        if not suffice(await ask_all(context.transport, requests, suffice, STEP_S, STRAGGLERS_S)):
+            raise TooFew("too few replicas have taken it; `kvstore status` shows who is away or has no room")

@@ -1,0 +1,130 @@
+"""Takes a snapshot, and reads it. Nothing is remembered here, so any node can go on where another has died.
+
+All members pause their commits, and with them all acknowledgements, until the last one has. At that moment their cuts
+hold what a power failure would have left: all that was acknowledged, and nothing that was sent later.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+from typing import Any
+
+from msgspec import Struct
+
+from kvstore.cluster.coordination.services import Parts
+from kvstore.cluster.membership.topology import Topology
+from kvstore.cluster.protocol.acceptor import newest
+from kvstore.cluster.protocol.messages import INSPECTING_PROTOCOL, Unfit
+from kvstore.cluster.protocol.reader import shared_ballot
+from kvstore.cluster.protocol.snapshot_messages import CutPage, DropCut, Pause, ReadCut, Resume, SnapshotRequest
+from kvstore.cluster.snapshots.broadcast import Answers, Refusal, TooFew, ask_all
+from kvstore.cluster.snapshots.preimages import GONE, PAUSE_S_MAX
+from kvstore.storage.ballot import NONE
+from kvstore.storage.record import Record
+
+PAUSED_STRAGGLERS_S, STRAGGLERS_S = 0.25, 2.0
+"""How long a member is waited for that can be done without, while writes wait, too, and afterwards. It may have weak
+writes that no other has."""
+ANSWER_S = 15.0
+
+
+class Snapshot(Struct, frozen=True):
+    """One that can be read."""
+
+    name: str
+    moment_ms: int
+    """Unix time, by the clock of the node that took it."""
+    cluster_id: str
+    values: int
+    """An estimate, with the cluster's own."""
+
+
+class Gone(Refusal):
+    """Too many have lost the snapshot: it has to be taken anew."""
+
+
+class Snapshots:
+    """One node's."""
+
+    def __init__(self, parts: Parts) -> None:
+        self._context, self._topology = parts.context, parts.topology
+
+    async def take(self) -> Snapshot:
+        """Raises Refusal."""
+        name, topology, asked = self._context.random.randbytes(16).hex(), self._topology(), self._able()
+        resumed: dict[int, Any] = {}
+        try:
+            paused = await self._ask(topology, asked, Pause(name, topology.epoch))
+            moment_ms = self._context.ballots.now_ms()
+            self._tell(asked - paused.keys(), DropCut(name))
+            resumed = await self._ask(topology, paused, Resume(name))
+        finally:
+            self._tell(asked - resumed.keys(), DropCut(name))
+        return Snapshot(name, moment_ms, topology.cluster_id, max(one.values for one in resumed.values()))
+
+    async def page(self, name: str, after: bytes) -> tuple[CutPage, tuple[str, ...]]:
+        """The records behind that key, in order, and the members that had no say in them. Raises Refusal."""
+        topology = self._topology()
+        pages: dict[int, CutPage] = await self._ask(topology, self._able(), ReadCut(name, topology.epoch, after))
+        last = min((page.last for page in pages.values() if page.last is not None), default=None)
+        keys = sorted({key for page in pages.values() for key in page.records if last is None or key <= last})
+        records = {key: record for key in keys if (record := _record_of(key, pages, topology)) is not None}
+        return CutPage(records, last), topology.names(sorted(topology.by_slot.keys() - pages))
+
+    def drop(self, name: str, *, is_saved: bool) -> None:
+        """Who does not hear of it drops his cut once nobody has read it for a while."""
+        self._tell(self._able(), DropCut(name, is_saved))
+
+    def _able(self) -> set[int]:
+        protocols, is_alive = self._context.roster.protocols, self._context.transport.is_alive
+        return {
+            one for one in self._topology().by_slot if protocols.get(one, 0) >= INSPECTING_PROTOCOL and is_alive(one)
+        }
+
+    def _tell(self, slots: Iterable[int], request: DropCut) -> None:
+        for slot in slots:
+            self._context.transport.send(slot, request, lambda *_: None)
+
+    async def _ask(self, topology: Topology, slots: Collection[int], request: SnapshotRequest) -> dict[int, Any]:
+        """The grants, which are a majority of each partition's replicas."""
+
+        def grants(answers: Answers) -> Answers:
+            return {slot: answer for slot, answer in answers.items() if isinstance(answer, request.grant)}
+
+        def suffice(answers: Answers) -> bool:
+            return _are_majorities(topology, grants(answers))
+
+        times_s = (PAUSE_S_MAX * 0.75, PAUSED_STRAGGLERS_S) if isinstance(request, Pause) else (ANSWER_S, STRAGGLERS_S)
+        answers = await ask_all(self._context.transport, dict.fromkeys(slots, request), suffice, *times_s)
+        if suffice(answers):
+            return grants(answers)
+        missing = sorted(topology.by_slot.keys() - grants(answers))
+        reasons = "; ".join(f"{topology.by_slot[slot].name}: {self._why(slot, answers)}" for slot in missing)
+        may_have_it = [slot for slot in topology.by_slot if answers.get(slot) != GONE]
+        raise TooFew(reasons) if _are_majorities(topology, may_have_it) else Gone(reasons)
+
+    def _why(self, slot: int, answers: Answers) -> str:
+        if isinstance(answer := answers.get(slot), Unfit):
+            return answer.reason
+        is_older = self._context.roster.protocols.get(slot, INSPECTING_PROTOCOL) < INSPECTING_PROTOCOL
+        return "it runs an older version" if is_older else "it does not answer"
+
+
+def _record_of(key: bytes, pages: dict[int, CutPage], topology: Topology) -> Record | None:
+    """As a strong read decides: that of a majority, else the newest. A weak write counts wherever it is."""
+    held = {slot: pages[slot].records.get(key) for slot in topology.replicas_of(key) if slot in pages}
+    copies = list(held.values())
+    if copies.count(copies[0]) == len(copies):
+        return copies[0]
+    ballots = {slot: record.ballot if record else NONE for slot, record in held.items()}
+    shared, records = shared_ballot(ballots, topology.majority, topology.votes_of(key)), list(filter(None, copies))
+    chosen = newest([one for one in records if shared in (None, one.ballot)])
+    chosen = newest([one for one in records if one.weak and (not chosen or one.origin > chosen.value_origin)]) or chosen
+    for one in records:
+        chosen = chosen and chosen.bearing(one.fences)
+    return chosen
+
+
+def _are_majorities(topology: Topology, slots: Iterable[int]) -> bool:
+    heard, sets = set(slots), zip(topology.replica_slots, topology.votes, strict=True)
+    return all(votes(heard.intersection(its)) >= topology.majority for its, votes in sets)

@@ -1,0 +1,128 @@
+"""Groups: repeatable writes that wait for one key at one node are one transaction, or a busy counter would crawl.
+
+Its keys are that key and the registers of its members, each of which must be empty, and is given its member's verdict.
+So a repetition finds there what it would find of a write that went alone. Whatever is in a group's way dissolves it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from kvstore.cluster.model.operations import Edit, Edited, Ran, Set, run
+from kvstore.cluster.model.requests import Condition, ConditionKind, Overloaded
+from kvstore.cluster.protocol.intents import BUSY, VERDICT_KEPT_MS, Applied, Attempt, Decision, Lock, Verdict, intent_of
+from kvstore.cluster.protocol.messages import Settled
+from kvstore.cluster.runtime.tasks import Tasks, settle
+from kvstore.cluster.transactions.outcomes import TransactionOutcome, TransactionRequest
+from kvstore.cluster.transactions.transaction import Check, Propose, Transaction
+from kvstore.storage.ballot import NONE, slot_of
+
+MEMBERS_MAX, VALUE_BYTES_MAX = 64, 16 * 1024
+TIMEOUT_S_MIN, WAITING_SHARE = 0.5, 0.5
+"""The earliest deadline is the group's. So who has less time goes alone, and who has waited for so much is refused."""
+EMPTY = Condition(ConditionKind.IF_ABSENT)
+
+
+class Member(NamedTuple):
+    """A request, where it is decided, and by when. Of a group it has one edit."""
+
+    request: TransactionRequest
+    register: bytes
+    deadline_s: float
+
+
+def may_join(request: TransactionRequest, majority: int) -> bool:
+    """Whether it is a small write that asks for nothing but to be made once."""
+    (_, edit), *others = request.edits
+    is_plain = edit.writes and not (others or edit.condition.kind or edit.fence or request.needed > majority)
+    is_small = len(getattr(edit.action, "value", None) or b"") <= VALUE_BYTES_MAX
+    return request.once is not None and is_plain and is_small and request.timeout_s >= TIMEOUT_S_MIN
+
+
+class Group(Transaction):
+    """One attempt; its results are those of its members, in order. No I/O."""
+
+    def __init__(self, members: Sequence[Member], attempt: Attempt, propose: Propose, check: Check) -> None:
+        edits = [member.request.edits[0] for member in members]
+        super().__init__(replace(members[0].request, edits=edits, once=None), attempt, propose, check)
+        self._members, self._results = members, list[Edited]()
+
+    async def confirm(self) -> Overloaded | None:
+        """Locks the registers instead. No plain write goes there, so their intents stand."""
+        (intent,) = self.intents.values()
+        assert intent is not None
+        # Only the last version is ever stored. The others lie just below it, in slots that are given out last.
+        below, record = intent.version - slot_of(intent.version), intent.before
+        versions = [*range(below - len(self._members) + 1, below), intent.version]
+        if versions[0] <= record.origin:
+            return BUSY
+        for (_, edit), version in zip(self._request.edits, versions, strict=True):
+            ran = run([edit], record, version)
+            assert isinstance(ran, Ran), "else it would not be locked"
+            record, self._results = ran.record, self._results + ran.results
+        locks = list(map(self._lock_of, self._members, self._results))
+        for (register, _), outcome in zip(locks, await self._propose(locks), strict=True):
+            held = intent_of(outcome.record) if isinstance(outcome, Settled) else None
+            self.intents[register] = held if held is not None and held.attempt == self.attempt else None
+        return None if all(self.intents.values()) else BUSY
+
+    def _lock_of(self, member: Member, result: Edited) -> tuple[bytes, Lock]:
+        once, began_ms = member.request.once, self.attempt.began_ms
+        assert once is not None
+        verdict = Verdict(self.attempt.number, {}, once.fingerprint, Applied([result]), once.versioned_fingerprint)
+        decided = Decision(verdict, kept_until_ms=began_ms + VERDICT_KEPT_MS).record(NONE)
+        edit = Edit(Set(decided.value, decided.content_type), EMPTY, ttl_ms=VERDICT_KEPT_MS, now_ms=began_ms)
+        return member.register, Lock(self.attempt, (edit,), holds_others=True)
+
+    def _answer(self) -> Applied:
+        return Applied(self._results)
+
+
+Together = Callable[[Sequence[Member]], Awaitable[Sequence[TransactionOutcome | None]]]
+"""Carries them out. None: that one is surely not applied, and goes on alone."""
+_Waiting = dict["asyncio.Future[TransactionOutcome | None]", Member]
+
+
+class Gathering:
+    """One node's. Who comes while others are carried out at his key is of the next group."""
+
+    def __init__(self, tasks: Tasks, together: Together) -> None:
+        self._tasks, self._together = tasks, together
+        self._waiting: dict[bytes, _Waiting] = {}
+
+    async def join(self, member: Member) -> TransactionOutcome | None:
+        """See Together."""
+        loop, key = asyncio.get_running_loop(), member.request.edits[0][0]
+        if key not in self._waiting:
+            self._waiting[key] = {}
+            self._tasks.spawn(self._serve(key), "write in groups")
+        waiting, ended = self._waiting[key], asyncio.Future[TransactionOutcome | None]()
+        waiting[ended] = member
+
+        def give_up() -> None:
+            if waiting.pop(ended, None) is not None:
+                settle(ended, BUSY)
+
+        timer = loop.call_later(WAITING_SHARE * member.request.timeout_s, give_up)
+        try:
+            return await ended
+        finally:
+            timer.cancel()
+
+    async def _serve(self, key: bytes) -> None:
+        waiting = self._waiting[key]
+        while waiting:
+            by_register = {member.register: ended for ended, member in list(waiting.items())[:MEMBERS_MAX]}
+            group = {ended: waiting.pop(ended) for ended in by_register.values()}  # a repetition waits for the next
+            try:
+                for ended, outcome in zip(group, await self._together(list(group.values())), strict=True):
+                    settle(ended, outcome)
+            except Exception as fault:
+                for ended in group:
+                    if not ended.done():
+                        ended.set_exception(fault)
+        del self._waiting[key]

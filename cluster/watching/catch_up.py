@@ -1,0 +1,55 @@
+"""Which keys may have changed since an id: the logs say, whichever node gave it."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+
+from msgspec.structs import replace
+
+from kvstore.cluster.protocol.watch_messages import Follow, Note, Notes
+from kvstore.cluster.watching.events import Cursor, are_witnesses
+from kvstore.cluster.watching.peer_requests import Asking
+from kvstore.storage.record import is_intent
+
+LOOK_BACK = 256
+"""An event does not wait for the slowest replica, whose note so lies behind its id. That it is no news is seen from the
+notes of the others, just before the id."""
+KEYS_MAX = 10_000
+"""Beyond that a listing is cheaper than reading each."""
+
+
+async def missed_since(asking: Asking, cursor: Cursor, prefix: bytes) -> dict[bytes, list[Note]] | None:
+    """Their notes, in the order of their last writes; None where it can't be known."""
+    topology = asking.parts.topology()
+    if cursor.epoch != topology.epoch:
+        return None
+    slots = asking.reachable(cursor.positions)
+    asked = (_notes(asking, slot, Follow((prefix,), *cursor.positions[slot], back=LOOK_BACK)) for slot in slots)
+    logs = {slot: notes for slot, notes in zip(slots, await asyncio.gather(*asked), strict=True) if notes is not None}
+    if not are_witnesses(topology, logs):
+        return None
+    voters: defaultdict[tuple[bytes, int], list[int]] = defaultdict(list)
+    behind: list[Note] = []
+    for slot, notes in logs.items():
+        for note in notes:
+            if note.position >= cursor.positions[slot][1]:
+                behind.append(note)
+            elif not is_intent(note.record):
+                voters[note.key, note.record.ballot].append(slot)
+    missed: dict[bytes, list[Note]] = {}
+    for note in sorted(behind, key=lambda note: note.record.ballot):
+        if topology.votes_of(note.key)(voters[note.key, note.record.ballot]) < topology.majority:
+            missed[note.key] = missed.pop(note.key, [])
+            missed[note.key].append(note)
+    return missed if len(missed) <= KEYS_MAX else None
+
+
+async def _notes(asking: Asking, slot: int, follow: Follow) -> list[Note] | None:
+    notes: list[Note] = []
+    while isinstance(page := await asking.ask(slot, follow), Notes) and page.is_unbroken:
+        notes += [replace(note, record=note.record.without_value(), is_whole=False) for note in page.notes]
+        if page.complete:
+            return notes
+        follow = replace(follow, position=page.position, back=0)
+    return None

@@ -1,0 +1,67 @@
+"""How a node with watchers asks the members, and reads keys."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+
+from kvstore.cluster.coordination.reading.sizes import ValueSizes
+from kvstore.cluster.coordination.services import Parts
+from kvstore.cluster.link.transport import ask
+from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.model.requests import Found, ReadOutcome, ReadRequest
+from kvstore.cluster.protocol.messages import EDITING_PROTOCOL, Answer, Request
+from kvstore.cluster.runtime.byte_pool import BytePool, in_chunks
+from kvstore.cluster.watching.events import Blind
+from kvstore.storage.record import Record
+
+READS_AT_ONCE = 64
+READ_BYTES_MAX = 8 << 20
+"""The bytes of values that a node reads for its watchers at the same time. A larger value is read alone."""
+READ_S, RETRY_S = 2.0, 0.1
+BLIND_S = 5.0
+"""So long watchers are left without news; then they had better ask elsewhere. A lost node is routed around sooner."""
+
+
+class Asking:
+    """One node's."""
+
+    def __init__(self, parts: Parts, read: Callable[[ReadRequest], Awaitable[ReadOutcome]], sizes: ValueSizes) -> None:
+        self.parts, self._read, self._sizes = parts, read, sizes
+        self._reading = BytePool(READ_BYTES_MAX)
+        self.now_s, self.now_ms = parts.context.clock.monotonic_s, parts.context.ballots.now_ms
+
+    def reachable(self, slots: Iterable[int]) -> list[int]:
+        """Those of them that seem alive, and keep a log."""
+        protocols, is_alive = self.parts.context.roster.protocols, self.parts.context.transport.is_alive
+        return [slot for slot in slots if protocols.get(slot, 0) >= EDITING_PROTOCOL and is_alive(slot)]
+
+    async def ask(self, slot: int, request: Request, timeout_s: float = READ_S) -> Answer:
+        """What that member answers."""
+        return await ask(self.parts.context.transport, slot, request, timeout_s)
+
+    async def first_that_fit(self, keys: Sequence[bytes]) -> Sequence[bytes]:
+        """Return the leading keys whose values may be held in memory together, one key at least."""
+        return next(in_chunks(keys, await self._sizes_of(keys), READ_BYTES_MAX // 4))
+
+    async def _sizes_of(self, keys: Sequence[bytes]) -> dict[bytes, int]:
+        known = {key: self._sizes.known(key) for key in keys}
+        found = await self._sizes.look_up([key for key in keys if known[key] is None], READ_S)
+        return {key: found[key].size if key in found else known[key] or 0 for key in keys}
+
+    async def read(self, key: bytes) -> Record | None:
+        """By a strong read, which also ends an intent that was left, and a value that has expired. Raises Blind."""
+        reservation = await self._reading.reserve((await self._sizes_of([key]))[key])
+        try:
+            return await self._read_with_retries(key)
+        finally:
+            reservation.release()
+
+    async def _read_with_retries(self, key: bytes) -> Record | None:
+        deadline_s = self.now_s() + BLIND_S
+        while self.now_s() < deadline_s:
+            outcome = await self._read(ReadRequest(key, Level.STRONG, self.parts.topology().majority, READ_S))
+            if isinstance(outcome, Found):
+                return outcome.record
+            await asyncio.sleep(RETRY_S)
+        raise Blind("a key that may have changed can't be read from a majority of its replicas")
