@@ -78,7 +78,7 @@ def for_reading(choices: Choices) -> Iterator[Choices]:
 
 def _would_be_made(file: str) -> bool:
     """False, too, where it can't be: the store says why."""
-    from kvstore.storage.shared_file.places import network_of  # noqa: PLC0415
+    from kvstore.storage.shared_file.filesystem_check import network_of  # noqa: PLC0415
 
     path = os.path.realpath(file)
     try:

@@ -17,7 +17,7 @@ from kvstore.cluster.repair.tombstone_gc.safe_watermark import shortest_purge_af
 from kvstore.settings import SETTINGS, NodeConfig, Setting
 from kvstore.settings.files import read_toml, shown_path
 from kvstore.settings.values import bare
-from kvstore.storage.sqlite.folder import DATABASE_NAME
+from kvstore.storage.sqlite.data_directory import DATABASE_NAME
 from kvstore.tls.files import FLAGS, NotYetValid, files_by_port
 
 __all__ = ["Address", "ConfigError", "MemberAddress", "NodeConfig", "load_config"]

@@ -14,7 +14,7 @@ from kvstore.cli.checking.others import Others
 from kvstore.cluster.recovery import quarantine
 from kvstore.storage.sqlite.checking.files import MEMORY_NAMES
 from kvstore.storage.sqlite.checking.findings import Part
-from kvstore.storage.sqlite.folder import RESERVE_NAME
+from kvstore.storage.sqlite.data_directory import RESERVE_NAME
 
 IN_PLACE_MAX = 100
 """A node settles some damaged keys a second; with more it is quicker to learn all anew."""

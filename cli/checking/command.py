@@ -18,7 +18,7 @@ from kvstore.cli.progress import Progress
 from kvstore.storage.engine import FolderLocked, FolderUnusable
 from kvstore.storage.shared_file.schema import is_ours as is_embedded
 from kvstore.storage.sqlite.checking.files import HEADER_BYTES, MEMORY_NAMES, is_of_a_node, read
-from kvstore.storage.sqlite.folder import DATABASE_NAME
+from kvstore.storage.sqlite.data_directory import DATABASE_NAME
 
 _WANTED = "name the folder that the node has as --data"
 

@@ -22,7 +22,7 @@ from msgspec import DecodeError, Struct, msgpack
 from kvstore.backup import file_locks
 from kvstore.cluster.model.locks import state
 from kvstore.cluster.protocol.snapshot_entries import RESTORE_KEY, Entry, Mark
-from kvstore.storage.names import sync_path
+from kvstore.storage.fsync import sync_path
 from kvstore.systems import IS_POSIX
 
 KIND = b"kvstore backup "

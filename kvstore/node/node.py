@@ -68,8 +68,8 @@ from kvstore.stats.vitals import Vitals
 from kvstore.storage import engine
 from kvstore.storage.ballot import unix_ms_of
 from kvstore.storage.group_commit import GroupCommit
+from kvstore.storage.sqlite.data_directory import DATABASE_NAME
 from kvstore.storage.sqlite.engine import SqliteEngine
-from kvstore.storage.sqlite.folder import DATABASE_NAME
 from kvstore.tls.files import HTTP, PEER
 
 EXIT_FAILED = 1

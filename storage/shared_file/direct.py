@@ -33,7 +33,7 @@ from typing import NamedTuple
 from kvstore.storage.engine import StorageError
 from kvstore.storage.record import Record
 from kvstore.storage.shared_file import forks, schema
-from kvstore.storage.shared_file.places import has_reliable_ctime
+from kvstore.storage.shared_file.filesystem_check import has_reliable_ctime
 from kvstore.storage.shared_file.rows import record_of
 from kvstore.storage.sqlite.rows import Row, text_of
 from kvstore.storage.sqlite.writer import apply_settings

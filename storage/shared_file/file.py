@@ -20,12 +20,12 @@ from pathlib import Path
 from typing import TypeVar
 
 from kvstore.storage.engine import CommitFailed, DiskFull, FolderUnusable, StorageError
-from kvstore.storage.names import sync_path
+from kvstore.storage.fsync import sync_path
 from kvstore.storage.record import Record
 from kvstore.storage.shared_file import forks, schema
 from kvstore.storage.shared_file.direct import Declined, DirectReader
 from kvstore.storage.shared_file.errors import EntryDamaged, FileBusy, FileFailed, FileUnusable
-from kvstore.storage.shared_file.places import network_of
+from kvstore.storage.shared_file.filesystem_check import network_of
 from kvstore.storage.shared_file.rows import file_checksum
 from kvstore.storage.shared_file.transaction import Reading, Writing
 from kvstore.storage.sqlite.rows import text_of

@@ -29,7 +29,7 @@ from kvstore.storage.engine import (
     StorageError,
 )
 from kvstore.storage.record import Record, ReplicaState
-from kvstore.storage.sqlite.folder import DataFolder
+from kvstore.storage.sqlite.data_directory import DataFolder
 from kvstore.storage.sqlite.journals.journal_slots import JournalSlots
 from kvstore.storage.sqlite.journals.state_journal import FOLD_AFTER_S, Plan, StateJournal
 from kvstore.storage.sqlite.log_inspection import log_bytes

@@ -34,7 +34,8 @@ from kvstore.storage.engine import (
 from kvstore.storage.keyspace import hash_of
 from kvstore.storage.record import ReplicaState
 from kvstore.storage.sqlite import schema
-from kvstore.storage.sqlite.folder import RESERVE_NAME, DataFolder
+from kvstore.storage.sqlite.data_directory import RESERVE_NAME, DataFolder
+from kvstore.storage.sqlite.in_place_promises import slight_promises
 from kvstore.storage.sqlite.integrity import blob_checksum, fact_checksum, folder_checksum, is_sound
 from kvstore.storage.sqlite.journals.journal_slots import (
     NOTHING_UP_TO,
@@ -49,7 +50,6 @@ from kvstore.storage.sqlite.reserve import BYTES_MIN, Reserve
 from kvstore.storage.sqlite.rows import hint_row, history_column, kept_row, record_row, text_of
 from kvstore.storage.sqlite.schema import Statement, in_sizes, many
 from kvstore.storage.sqlite.scrub import mend
-from kvstore.storage.sqlite.slight_promises import slight_promises
 
 LOOK_AT_LOG_EVERY = 16
 """Commits of an entry alone, of a megabyte at most: to ask for the log's size loses the interpreter's lock, too."""

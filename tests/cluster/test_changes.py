@@ -12,7 +12,7 @@ from pathlib import Path
 from threading import Thread
 from typing import Any
 
-from kvstore.storage.sqlite.folder import DATABASE_NAME
+from kvstore.storage.sqlite.data_directory import DATABASE_NAME
 from tests.cluster.cli_runner import Cli
 from tests.cluster.client import Client, until_ok
 from tests.cluster.dev_runner import Dev

@@ -23,7 +23,7 @@ from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTrace
 from opentelemetry.sdk.trace import TracerProvider
 
 import kvstore
-from kvstore.storage.sqlite.folder import DATABASE_NAME
+from kvstore.storage.sqlite.data_directory import DATABASE_NAME
 from kvstore.verify.faults.links import between
 from tests.cluster.cli_runner import Cli
 from tests.cluster.client import Client, led_by, see_all, until_ok

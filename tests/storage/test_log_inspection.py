@@ -20,7 +20,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from kvstore.storage import CUT_SHORT_FACT, Batch, FolderUnusable, SqliteEngine
-from kvstore.storage.sqlite.folder import CUT_LOG_NAME
+from kvstore.storage.sqlite.data_directory import CUT_LOG_NAME
 from kvstore.storage.sqlite.log_inspection import damage_of_log
 from tests.storage.children import batch_number
 

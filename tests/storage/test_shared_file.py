@@ -20,7 +20,7 @@ from kvstore.storage import DiskFull, Record, SqliteEngine
 from kvstore.storage.shared_file import schema
 from kvstore.storage.shared_file.errors import EntryDamaged, FileBusy, FileUnusable
 from kvstore.storage.shared_file.file import SharedFile
-from kvstore.storage.shared_file.places import network_in
+from kvstore.storage.shared_file.filesystem_check import network_in
 from kvstore.storage.shared_file.rows import Cell
 from kvstore.storage.shared_file.transaction import Writing
 

@@ -13,7 +13,7 @@ from tempfile import TemporaryDirectory
 from kvstore.storage.engine import FolderLocked, FolderUnusable
 from kvstore.storage.sqlite import schema
 from kvstore.storage.sqlite.checking.findings import Finding, Part
-from kvstore.storage.sqlite.folder import CONDEMNED_NAME, CUT_LOG_NAME, DATABASE_NAME, LOCK_NAME, RESERVE_NAME
+from kvstore.storage.sqlite.data_directory import CONDEMNED_NAME, CUT_LOG_NAME, DATABASE_NAME, LOCK_NAME, RESERVE_NAME
 from kvstore.storage.sqlite.log_inspection import INDEX_HEADER, damage_of_log, frames_missing, may_hold_commits
 from kvstore.storage.sqlite.rows import text_of
 from kvstore.storage.sqlite.writer import apply_settings, pragma

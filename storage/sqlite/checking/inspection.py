@@ -19,7 +19,7 @@ from kvstore.storage.record import ReplicaState
 from kvstore.storage.sqlite import schema
 from kvstore.storage.sqlite.checking.files import damage_of_files, damage_of_reserve, kept_from_nodes, read, read_only
 from kvstore.storage.sqlite.checking.findings import Finding, Part
-from kvstore.storage.sqlite.folder import DATABASE_NAME, LOCK_NAME, RESERVE_NAME
+from kvstore.storage.sqlite.data_directory import DATABASE_NAME, LOCK_NAME, RESERVE_NAME
 from kvstore.storage.sqlite.integrity import blob_checksum, fact_checksum, folder_checksum, is_sound
 from kvstore.storage.sqlite.journals.journal_slots import RottenEntry
 from kvstore.storage.sqlite.journals.leaf_sums import LeafSums

@@ -16,7 +16,7 @@ import kvstore
 from kvstore.client.facade import Client
 from kvstore.embedded.file_store import FileStore
 from kvstore.storage.shared_file import direct
-from kvstore.storage.shared_file.places import has_reliable_ctime
+from kvstore.storage.shared_file.filesystem_check import has_reliable_ctime
 
 SPILLING_WRITER = """
 import sqlite3, sys

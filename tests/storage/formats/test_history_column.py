@@ -12,8 +12,8 @@ from kvstore.cluster.model.changes import Put
 from kvstore.storage.engine import Batch, Damaged
 from kvstore.storage.record import Lineage, Record, ReplicaState
 from kvstore.storage.request_log import LoggedRequest, RequestId, RequestLog
+from kvstore.storage.sqlite.data_directory import DATABASE_NAME
 from kvstore.storage.sqlite.engine import SqliteEngine
-from kvstore.storage.sqlite.folder import DATABASE_NAME
 
 PLAIN = Record(9, 8, False, b"value")
 TOUCHED = Record(9, 8, False, b"value", lineage=Lineage(value_origin=5, root_origin=3))

@@ -16,7 +16,7 @@ from pathlib import Path
 from struct import Struct
 
 from kvstore.storage.engine import FolderLocked
-from kvstore.storage.names import sync_folder, sync_path
+from kvstore.storage.fsync import sync_folder, sync_path
 from kvstore.storage.sqlite.log_inspection import damage_of_log, log_bytes
 
 DATABASE_NAME = "kvstore.db"
