@@ -11,12 +11,12 @@ from typing import TYPE_CHECKING
 
 import click
 
-from kvstore.addresses import parse_address, parse_host, parse_members, parse_name
+from kvstore.api.addresses import parse_address, parse_host, parse_members, parse_name
+from kvstore.api.text_values import parts
 from kvstore.cli.choices import Choices
 from kvstore.cli.errors import CommandFailed, ExitCode
 from kvstore.cli.options import NewPath, Read, option, output_option_saying
 from kvstore.cli.output import note, show_rows
-from kvstore.settings.values import parts
 
 if TYPE_CHECKING:
     from kvstore.tls.authority import Authority, Issued

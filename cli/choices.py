@@ -13,13 +13,13 @@ from typing import TYPE_CHECKING, Literal
 import click
 from click.core import ParameterSource
 
-from kvstore.addresses import kind_of, parse_endpoints, path_of
+from kvstore.api.addresses import kind_of, parse_endpoints, path_of
 from kvstore.cli.errors import GIVE_A_TOKEN
 from kvstore.cli.output import note
 
 if TYPE_CHECKING:  # the client costs a fifth of a second, and `serve` and `--help` need none
     from kvstore.client.credentials import Credentials
-    from kvstore.client.values import Consistency, Count
+    from kvstore.values import Consistency, Count
 
 DEFAULT_ENDPOINTS = ",".join(f"http://127.0.0.1:{port}" for port in (7001, 7002, 7003))
 """Where `kvstore dev` listens."""

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 import click
 import msgspec
 
+from kvstore.api.paths import CLUSTER, PLACEMENT, PROGRESS
 from kvstore.cli.choices import Choices
 from kvstore.cli.errors import ExitCode
 from kvstore.cli.members.showing import is_under_way, standing
@@ -21,7 +22,6 @@ from kvstore.cli.progress import Progress
 from kvstore.cluster.rebalancing import outcomes
 from kvstore.cluster.runtime.workers import work_on_all
 from kvstore.errors import KvstoreError, NoNodeReachable, NotAllowed
-from kvstore.paths import CLUSTER, PLACEMENT, PROGRESS
 
 if TYPE_CHECKING:
     from kvstore.client.over_http.nodes import Nodes

@@ -10,7 +10,7 @@ from urllib.parse import urlsplit
 
 import click
 
-from kvstore.addresses import Address, without_user
+from kvstore.api.addresses import Address, without_user
 from kvstore.cli.choices import Choices
 from kvstore.cli.ending import run
 from kvstore.cli.errors import GIVE_A_TOKEN, ExitCode

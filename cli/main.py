@@ -17,12 +17,12 @@ with ending.heeding_signals():  # Ctrl-C may come while the rest is imported
     import click
     from click.core import ParameterSource
 
+    from kvstore.api.platforms import IS_POSIX
     from kvstore.cli.choices import DEFAULT_ENDPOINTS, Choices
     from kvstore.cli.errors import CommandFailed, ExitCode, advice_on, exit_code_of, in_words, not_on_windows
     from kvstore.cli.options import OUTPUTS, credentials_options, file_flag, option
     from kvstore.cli.output import NotShown, note, prepare_streams
     from kvstore.errors import KvstoreError
-    from kvstore.systems import IS_POSIX
 
 COMMANDS = {
     "serve": "kvstore.cli.local.serve",

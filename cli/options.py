@@ -13,10 +13,10 @@ from typing import Any, TypeVar
 import click
 from click.core import ParameterSource
 
+from kvstore.api.durations import seconds_of
 from kvstore.cli.choices import NEARNESS, SEEN_BY_OTHERS, Choices
 from kvstore.cli.errors import GIVE_A_TOKEN
 from kvstore.cli.output import note
-from kvstore.durations import seconds_of
 
 OUTPUTS = ("table", "json")
 LEVELS = ("strong", "weak", "eventual")
@@ -78,7 +78,7 @@ class _Option(click.Option):
             return text
         if self.type in (click.STRING, KEY):  # quotes may be meant
             return text.rstrip("\r\n") or None
-        from kvstore.settings.values import bare  # noqa: PLC0415 - only who sets one pays for it
+        from kvstore.api.text_values import bare  # noqa: PLC0415 - only who sets one pays for it
 
         return bare(text) or None
 
@@ -121,7 +121,7 @@ class NewPath(click.Path):
         self, value: str | os.PathLike[str], param: click.Parameter | None, ctx: click.Context | None
     ) -> str | bytes | os.PathLike[str]:
         """Return the path, and warn if it looks like a mistake. An empty path is a usage error."""
-        from kvstore.settings.values import any_path, suspicious_sign  # noqa: PLC0415 - only who names one pays for it
+        from kvstore.api.text_values import any_path, suspicious_sign  # noqa: PLC0415 - only who names one pays for it
 
         try:
             path = str(any_path(str(value)))

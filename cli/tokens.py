@@ -15,6 +15,8 @@ from urllib.parse import quote
 import click
 
 from kvstore.access.rights import Grant
+from kvstore.api.durations import duration_text, seconds_of
+from kvstore.api.paths import TOKENS, WHOAMI
 from kvstore.cli.choices import Choices
 from kvstore.cli.ending import change
 from kvstore.cli.errors import CommandFailed, ExitCode, in_words
@@ -29,9 +31,7 @@ from kvstore.cli.options import (
     output_option_saying,
 )
 from kvstore.cli.output import note, show_fields, show_rows, visible, wants_json
-from kvstore.durations import duration_text, seconds_of
 from kvstore.errors import OutcomeUnknown
-from kvstore.paths import TOKENS, WHOAMI
 
 if TYPE_CHECKING:
     from kvstore.client.over_http.nodes import Nodes

@@ -11,6 +11,8 @@ import click
 import msgspec
 from msgspec.structs import replace
 
+from kvstore.api.durations import duration_text
+from kvstore.api.paths import WHOAMI
 from kvstore.cli.choices import Choices
 from kvstore.cli.data.asking import terms_of
 from kvstore.cli.data.value_files import value_of
@@ -21,13 +23,11 @@ from kvstore.cli.options import KEY, Command, tracing_options
 from kvstore.cli.output import show_fields, visible, wants_json
 from kvstore.client.arguments import checked
 from kvstore.client.store import TIMEOUT_S
-from kvstore.client.values import Get, Put
 from kvstore.cluster.protocol.trace_messages import BUDGET_S, Span
 from kvstore.cluster.tracing.attribution import walk
-from kvstore.durations import duration_text
 from kvstore.errors import KvstoreError
-from kvstore.paths import WHOAMI
 from kvstore.tracing.story import HEADER, Story, in_words
+from kvstore.values import Get, Put
 
 BAR_MIN, BAR_MAX = 10, 60
 """Columns for the whole of the request's time."""

@@ -27,7 +27,7 @@ _HOMES = {
     "kvstore.client.locking": ("AsyncElection", "AsyncLock"),
     "kvstore.client.watching": ("AsyncWatch", "Watch"),
     "kvstore.client.events": ("Event",),
-    "kvstore.client.values": (
+    "kvstore.values": (
         *("Consistency", "Count", "Decision", "Delete", "Entry", "Fence", "Get", "Holder", "Leader", "LockInfo"),
         *("Operation", "Put", "Receipt", "Value", "Written"),
         *("Append", "Compare", "GetSet", "Incr", "Touch"),

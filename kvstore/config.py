@@ -12,11 +12,11 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from kvstore.addresses import Address, MemberAddress
+from kvstore.api.addresses import Address, MemberAddress
+from kvstore.api.text_files import read_toml, shown_path
+from kvstore.api.text_values import bare
 from kvstore.cluster.repair.tombstone_gc.safe_watermark import shortest_purge_after_s
 from kvstore.settings import SETTINGS, NodeConfig, Setting
-from kvstore.settings.files import read_toml, shown_path
-from kvstore.settings.values import bare
 from kvstore.storage.sqlite.data_directory import DATABASE_NAME
 from kvstore.tls.files import FLAGS, NotYetValid, files_by_port
 

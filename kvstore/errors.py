@@ -37,7 +37,7 @@ from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
 if TYPE_CHECKING:
-    from kvstore.client.values import Receipt
+    from kvstore.values import Receipt
 
 Outcome = Literal["not-applied", "unknown", "none"]
 """What became of the write; a read has `none`."""

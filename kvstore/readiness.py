@@ -9,10 +9,10 @@ from collections.abc import Mapping
 from contextlib import closing, suppress
 from pathlib import Path
 
+from kvstore.api.text_files import read_toml
+from kvstore.api.text_values import bare
 from kvstore.client.credentials import Credentials
 from kvstore.client.tls_faults import handshake_fault
-from kvstore.settings.files import read_toml
-from kvstore.settings.values import bare
 
 PROBE_TIMEOUT_S = 1.0
 """A node on this machine answers a health check within milliseconds, even when it is busy."""

@@ -18,7 +18,7 @@ from locust import LoadTestShape, events
 from locust.env import Environment
 from locust.runners import WorkerRunner
 
-from kvstore.addresses import kind_of, without_user
+from kvstore.api.addresses import kind_of, without_user
 from kvstore.client.credentials import VARIABLES, Credentials
 from kvstore.client.stores import members_of
 from kvstore.node_process import dying_with

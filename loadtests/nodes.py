@@ -12,8 +12,8 @@ from urllib.request import Request, urlopen
 import gevent
 import msgspec
 
+from kvstore.api.paths import CLUSTER
 from kvstore.client.credentials import NOBODY, Credentials
-from kvstore.paths import CLUSTER
 from kvstore.routing.route import route_of
 from kvstore.routing.table import Overview, RoutingTable, decode_overview
 

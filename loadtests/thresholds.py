@@ -11,7 +11,7 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta, Struct, field
 
-from kvstore.settings.files import read_toml
+from kvstore.api.text_files import read_toml
 from loadtests.profiles import PROFILES
 from loadtests.requests import MADE_BY, is_made
 

@@ -8,7 +8,7 @@ import random
 import gevent
 from locust import FastHttpUser, between, task
 
-from kvstore.client.values import Fence, Put
+from kvstore.values import Fence, Put
 from loadtests.load_test import LoadTest
 from loadtests.requests import MIXES
 from loadtests.ways import OverHttp, ThroughClient, Way

@@ -23,8 +23,8 @@ from kvstore.client.background_loop import BackgroundLoop
 from kvstore.client.over_http.requests import JSON, request_of
 from kvstore.client.store import Terms
 from kvstore.client.stores import store_at
-from kvstore.client.values import Delete, Get, Lease, Put, Value
 from kvstore.errors import ConditionFailed, KvstoreError, LockHeld, LockLost
+from kvstore.values import Delete, Get, Lease, Put, Value
 from loadtests.answers import CONFLICTS, MEANS, RETRY_LATER, Answer, failure_name, level_asked, lower_level, wrong_level
 from loadtests.load_test import LoadTest
 

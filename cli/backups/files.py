@@ -6,13 +6,13 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+from kvstore.api.error_mapping import rfc3339
 from kvstore.backup.chain import chain_of
 from kvstore.backup.file import Backup, BackupError, Damaged, OnProgress
 from kvstore.cli.errors import CommandFailed, ExitCode
 from kvstore.cli.output import note, show_fields
 from kvstore.cli.progress import Progress
 from kvstore.errors import KvstoreError
-from kvstore.told import rfc3339
 
 
 @contextmanager

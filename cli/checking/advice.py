@@ -8,7 +8,7 @@ from itertools import count
 from pathlib import Path
 from typing import Literal, NamedTuple
 
-from kvstore.addresses import without_user
+from kvstore.api.addresses import without_user
 from kvstore.cli.checking.diagnosis import Diagnosis
 from kvstore.cli.checking.others import Others
 from kvstore.cluster.recovery import quarantine

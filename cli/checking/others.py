@@ -8,7 +8,8 @@ from dataclasses import dataclass, field
 
 from click.core import ParameterSource
 
-from kvstore.addresses import Address, parse_address
+from kvstore.api.addresses import Address, parse_address
+from kvstore.api.paths import PLACEMENT
 from kvstore.cli.checking.diagnosis import Diagnosis
 from kvstore.cli.choices import Choices
 from kvstore.cli.cluster import Sighting, ask_everybody, is_member
@@ -20,7 +21,6 @@ from kvstore.cluster.membership.topology import Member, Topology
 from kvstore.cluster.protocol.messages import MOVING_PROTOCOL
 from kvstore.cluster.runtime.workers import work_on_all
 from kvstore.errors import KvstoreError
-from kvstore.paths import PLACEMENT
 
 KEYS_AT_ONCE = 32
 KEYS_WITHIN_S = 10.0

@@ -11,7 +11,7 @@ from typing import Literal
 
 import click
 
-from kvstore.addresses import kind_of, path_of
+from kvstore.api.addresses import kind_of, path_of
 from kvstore.backup.file import is_backup
 from kvstore.client.credentials import NOBODY, VARIABLES, Credentials
 from kvstore.client.store import Store

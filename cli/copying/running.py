@@ -10,7 +10,7 @@ from time import monotonic
 
 import click
 
-from kvstore.addresses import parse_endpoints
+from kvstore.api.addresses import parse_endpoints
 from kvstore.backup.chain import chain_of
 from kvstore.cli import ending
 from kvstore.cli.backups.files import checking, described

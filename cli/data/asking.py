@@ -10,6 +10,8 @@ import click
 from click.core import ParameterSource
 from msgspec import UNSET, UnsetType
 
+from kvstore.api.durations import seconds_of
+from kvstore.api.paths import value_members
 from kvstore.cli.choices import Choices
 from kvstore.cli.ending import change
 from kvstore.cli.errors import CommandFailed, ExitCode
@@ -18,10 +20,8 @@ from kvstore.cli.options import DURATION, option, together
 from kvstore.cli.output import note, show_fields, visible
 from kvstore.client.arguments import idempotency_key_of, maybe
 from kvstore.client.store import Store, Terms
-from kvstore.client.values import Entry, Fence, Receipt, Value, Written
-from kvstore.durations import seconds_of
 from kvstore.errors import KvstoreError
-from kvstore.paths import value_members
+from kvstore.values import Entry, Fence, Receipt, Value, Written
 
 Result = TypeVar("Result")
 

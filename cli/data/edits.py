@@ -24,8 +24,8 @@ from kvstore.cli.data.value_files import value_of
 from kvstore.cli.options import DURATION, KEY, Command, editing_options, option, together
 from kvstore.cli.output import show_fields, visible, write_bytes
 from kvstore.client.arguments import checked
-from kvstore.client.values import Append, Edit, GetSet, Incr, Touch
 from kvstore.errors import NotFound
+from kvstore.values import Append, Edit, GetSet, Incr, Touch
 
 _edit_options = together([if_match_option, fence_option, editing_options])
 _ttl_if_new = option("--ttl", type=DURATION, help="A key that this makes expires after this time; others keep theirs.")

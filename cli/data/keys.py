@@ -43,8 +43,8 @@ from kvstore.cli.options import (
 from kvstore.cli.output import show_fields, visible, write_bytes
 from kvstore.client.arguments import checked
 from kvstore.client.store import TIMEOUT_S, Store, Terms
-from kvstore.client.values import Delete, Get, Put, Value
 from kvstore.errors import KvstoreError
+from kvstore.values import Delete, Get, Put, Value
 
 
 def value_file_option(text: str) -> Callable[[Decorated], Decorated]:

@@ -8,6 +8,7 @@ from contextlib import contextmanager
 
 import click
 
+from kvstore.api.limits import LIST_LIMIT_MAX
 from kvstore.cli.choices import Choices
 from kvstore.cli.data.asking import ask, described, heed_only_the_flag, show_number, show_receipt
 from kvstore.cli.options import KEY, Command, asking_options, file_flag, file_option, option, reading_options
@@ -15,7 +16,6 @@ from kvstore.cli.output import RowStream, show_fields, visible
 from kvstore.cli.progress import Progress
 from kvstore.client import prefixes
 from kvstore.client.store import Store, Terms
-from kvstore.limits import LIST_LIMIT_MAX
 
 QUIET_S = 0.5
 """What is over by then shows no progress."""

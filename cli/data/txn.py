@@ -12,15 +12,15 @@ import click
 import msgspec
 from msgspec.structs import replace
 
+from kvstore.api.limits import BATCH_BODY_BYTES_MAX
 from kvstore.cli.choices import Choices
 from kvstore.cli.data.asking import ask, described, fence_for, fence_of, fence_option, lifetime_of, version_of
 from kvstore.cli.data.value_files import read_file
 from kvstore.cli.options import Command, editing_options
 from kvstore.cli.output import show_rows, visible
 from kvstore.client.arguments import checked, checked_comparison
-from kvstore.client.values import Compare, Get, GetSet, Incr, Step, Touch
 from kvstore.errors import KvstoreError
-from kvstore.limits import BATCH_BODY_BYTES_MAX
+from kvstore.values import Compare, Get, GetSet, Incr, Step, Touch
 
 _KINDS = {kind.__name__.lower(): kind for kind in get_args(Step)}
 

@@ -12,11 +12,11 @@ from typing import BinaryIO
 
 import click
 
+from kvstore.api.limits import VALUE_BYTES_MAX_MAX
 from kvstore.cli.ending import run
 from kvstore.cli.errors import CommandFailed
 from kvstore.cli.output import note
 from kvstore.errors import TooLarge
-from kvstore.limits import VALUE_BYTES_MAX_MAX
 
 _IF_A_STORE = "to work on a file in place of nodes, name it before the command: kvstore --file PATH ..."
 

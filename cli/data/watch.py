@@ -13,6 +13,7 @@ from contextlib import suppress
 
 import click
 
+from kvstore.api.paths import value_members
 from kvstore.cli.choices import Choices
 from kvstore.cli.ending import run
 from kvstore.cli.errors import CommandFailed, ExitCode
@@ -22,7 +23,6 @@ from kvstore.cli.options import DURATION, Command, option, store_options
 from kvstore.cli.output import note, visible, wants_json
 from kvstore.client.asynchronous import AsyncClient
 from kvstore.client.events import Event
-from kvstore.paths import value_members
 
 GRACE_S = 5.0
 """The time between SIGTERM and SIGKILL for a command that still runs when the watch ends."""

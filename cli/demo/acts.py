@@ -16,15 +16,15 @@ import sys
 import time
 from typing import TYPE_CHECKING, Any
 
+from kvstore.api.paths import CLUSTER, PLACEMENT
 from kvstore.cli.demo.story import NotSeen, Stage, Story
 from kvstore.errors import NotApplied, OutcomeUnknown, QuorumUnavailable
 from kvstore.local_cluster import HOST, plain_environment
 from kvstore.node_process import NodePlan, NodeProcess
-from kvstore.paths import CLUSTER, PLACEMENT
 
 if TYPE_CHECKING:
     from kvstore.client.asynchronous import AsyncClient
-    from kvstore.client.values import Receipt, Value
+    from kvstore.values import Receipt, Value
 
 
 async def cluster_comes_up(stage: Stage, story: Story) -> None:

@@ -14,8 +14,8 @@ import sys
 from typing import Any
 
 import kvstore
-from kvstore.client.values import Fence
 from kvstore.errors import KvstoreError
+from kvstore.values import Fence
 
 
 def main(endpoints: str, lock_name: str, key: str, ttl_s: str) -> None:

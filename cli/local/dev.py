@@ -19,6 +19,9 @@ from typing import Any
 
 import click
 
+from kvstore.api.durations import seconds_of
+from kvstore.api.paths import CLUSTER
+from kvstore.api.text_files import shown_path
 from kvstore.cli.cluster import is_member
 from kvstore.cli.ending import heed_signals, run
 from kvstore.cli.errors import CommandFailed, ExitCode
@@ -26,7 +29,6 @@ from kvstore.cli.options import Decorated, NewPath, Read, option, variable_of
 from kvstore.cli.output import note
 from kvstore.client.credentials import VARIABLES
 from kvstore.cluster.runtime.workers import work_on_all
-from kvstore.durations import seconds_of
 from kvstore.local_cluster import (
     EXPLAIN_EVERY_S,
     HOST,
@@ -39,9 +41,7 @@ from kvstore.local_cluster import (
     is_free,
 )
 from kvstore.node_process import NodeProcess
-from kvstore.paths import CLUSTER
 from kvstore.settings import SETTINGS
-from kvstore.settings.files import shown_path
 
 CLUSTER_FILE = "cluster.json"
 """Says where the nodes are while they run."""

@@ -7,11 +7,11 @@ from pathlib import Path
 
 import click
 
+from kvstore.api.text_values import suspicious_sign
 from kvstore.cli.errors import CommandFailed, ExitCode
 from kvstore.cli.options import option
 from kvstore.cli.output import note
 from kvstore.settings import SETTINGS, Setting
-from kvstore.settings.values import suspicious_sign
 
 
 def _option_of(setting: Setting) -> click.Option:

@@ -30,7 +30,7 @@ from kvstore.errors import LockHeld
 
 if TYPE_CHECKING:
     from kvstore.client.store import Store
-    from kvstore.client.values import Decision, Holder, Lease, LockInfo
+    from kvstore.values import Decision, Holder, Lease, LockInfo
 
 _on_store = together([timeout_option, store_options])
 _of_holder = together([name_argument, token_argument, _on_store])

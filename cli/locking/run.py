@@ -24,6 +24,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from kvstore.api.durations import seconds_of
 from kvstore.cli.choices import Choices
 from kvstore.cli.errors import CommandFailed, ExitCode
 from kvstore.cli.locking.command_process import CannotStart, CommandProcess, refuse_what_is_missing, take_signals
@@ -31,7 +32,6 @@ from kvstore.cli.opening import store_of
 from kvstore.cli.options import DURATION, KEY, Command, Read, option, store_options, together, variable_of
 from kvstore.cli.output import note, visible
 from kvstore.client.credentials import VARIABLES
-from kvstore.durations import seconds_of
 from kvstore.errors import KvstoreError, LockHeld, LockLost, NotAllowed
 
 if TYPE_CHECKING:

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from kvstore.addresses import parse_address, parse_name
+from kvstore.api.addresses import parse_address, parse_name
 from kvstore.cli.choices import Choices
 from kvstore.cli.errors import ExitCode
 from kvstore.cli.opening import with_nodes

@@ -6,6 +6,7 @@ import asyncio
 import time
 from contextlib import suppress
 
+from kvstore.api.paths import PROGRESS
 from kvstore.cli import ending
 from kvstore.cli.errors import CommandFailed, ExitCode
 from kvstore.cli.members.asking import Members
@@ -13,7 +14,6 @@ from kvstore.cli.members.showing import how_far, is_under_way
 from kvstore.cli.progress import Progress as Bar
 from kvstore.cluster.rebalancing.outcomes import Progress
 from kvstore.errors import KvstoreError, NotAllowed
-from kvstore.paths import PROGRESS
 
 LOOK_EVERY_S = 0.3
 LOOK_TIMEOUT_S = 6.0

@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import TypeVar
 
+from kvstore.api.paths import ABORT, CLUSTER, COMMIT, PLAN, PROGRESS, RECOVER
 from kvstore.cli import ending
 from kvstore.cli.errors import CommandFailed, ExitCode
 from kvstore.cli.members.asking import Members
@@ -17,7 +18,6 @@ from kvstore.cli.output import note
 from kvstore.client.over_http.nodes import Nodes
 from kvstore.cluster.rebalancing.outcomes import Loss, Plan, Progress
 from kvstore.errors import ConditionFailed, KvstoreError, NotAllowed, OutcomeUnknown
-from kvstore.paths import ABORT, CLUSTER, COMMIT, PLAN, PROGRESS, RECOVER
 
 SETTLE_S = 60.0
 """How long an unknown outcome is asked after."""

@@ -12,12 +12,12 @@ from contextlib import contextmanager, suppress
 from rich.console import Console
 from rich.text import Text
 
+from kvstore.api.platforms import IS_POSIX
 from kvstore.cli.errors import in_words
 from kvstore.cli.output import visible
 from kvstore.cli.top.showing import page
 from kvstore.cli.top.source import Source
 from kvstore.errors import KvstoreError
-from kvstore.systems import IS_POSIX
 
 if IS_POSIX:
     import termios

@@ -8,10 +8,10 @@ from textwrap import wrap
 from rich.filesize import decimal
 from rich.text import Text
 
+from kvstore.api.stats_report import MemberStats, Report, State
 from kvstore.cli.output import visible
 from kvstore.cli.table import Row, table_lines, width_of
 from kvstore.cluster.protocol.stats_messages import Times, Traffic
-from kvstore.stats.report import MemberStats, Report, State
 
 BAR_CELLS = 12
 COLUMNS_MIN = 4

@@ -6,11 +6,11 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from kvstore.api.paths import CLUSTER, STATS
+from kvstore.api.stats_report import Report
 from kvstore.cli.cluster import ANSWER_TIMEOUT_S, Sighting, is_member, nobody_among
 from kvstore.cluster.protocol.messages import INSPECTING_PROTOCOL
 from kvstore.errors import KvstoreError, NotAllowed
-from kvstore.paths import CLUSTER, STATS
-from kvstore.stats.report import Report
 
 if TYPE_CHECKING:
     from kvstore.client.over_http.nodes import Nodes

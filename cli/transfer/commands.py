@@ -21,6 +21,8 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from kvstore.api.limits import TTL_S_MIN
+from kvstore.api.platforms import IS_POSIX
 from kvstore.cli.choices import Choices
 from kvstore.cli.ending import run
 from kvstore.cli.errors import CommandFailed, ExitCode, exit_code_of, in_words, not_on_windows
@@ -31,13 +33,11 @@ from kvstore.cli.progress import Progress
 from kvstore.cli.transfer.source_folder import SourceFile, Stored, Trouble, files_below, read_file
 from kvstore.cluster.runtime.workers import work_on_all
 from kvstore.errors import BadRequest, NoNodeReachable, NotAllowed, OutcomeUnknown, ReadFailed, Unavailable
-from kvstore.limits import TTL_S_MIN
-from kvstore.systems import IS_POSIX
 
 if TYPE_CHECKING:
     from kvstore.cli.transfer.target_folder import TargetFolder
     from kvstore.client.asynchronous import AsyncClient
-    from kvstore.client.values import Consistency
+    from kvstore.values import Consistency
 
 CONCURRENCY = 16
 """Enough to fill the commits of three nodes, little enough to leave them room for others."""

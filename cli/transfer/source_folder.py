@@ -31,11 +31,11 @@ from typing import Annotated
 
 import msgspec
 
+from kvstore.api.limits import DEFAULT_CONTENT_TYPE
+from kvstore.api.text_files import read_text
 from kvstore.cli.data.value_files import read_limited
 from kvstore.cli.errors import CommandFailed
 from kvstore.errors import TooLarge
-from kvstore.limits import DEFAULT_CONTENT_TYPE
-from kvstore.settings.files import read_text
 
 OWN_FOLDER = ".kvstore-export"
 NOTES_NAME = "notes.txt"

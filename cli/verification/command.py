@@ -8,11 +8,11 @@ from typing import Any
 import click
 from click.core import ParameterSource
 
+from kvstore.api.platforms import IS_POSIX
 from kvstore.cli.choices import Choices
 from kvstore.cli.errors import CommandFailed, ExitCode, not_on_windows
 from kvstore.cli.options import DURATION, NewPath, Read, nodes_options, option, output_option_saying
 from kvstore.cli.verification.verdicts import judge_aloud, show_judgement
-from kvstore.systems import IS_POSIX
 from kvstore.verify.formats import FORMATS, INITIAL, guess_format, read_as
 from kvstore.verify.history import HistoryError
 

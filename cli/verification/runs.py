@@ -14,7 +14,8 @@ from typing import Any
 from msgspec import structs
 
 from kvstore.access.rights import Grant, Right, Rights
-from kvstore.addresses import kind_of, without_user
+from kvstore.api.addresses import kind_of, without_user
+from kvstore.api.paths import WHOAMI
 from kvstore.cli.cluster import ask_each, nobody_among
 from kvstore.cli.ending import run
 from kvstore.cli.engines import troubles_of
@@ -26,10 +27,9 @@ from kvstore.client.over_http.nodes import LOOK_TIMEOUT_S, Nodes
 from kvstore.client.over_http.requests import transaction_of
 from kvstore.client.store import Terms
 from kvstore.client.stores import store_at
-from kvstore.client.values import Get
 from kvstore.errors import BadRequest, KvstoreError, NoNodeReachable, NotAllowed
 from kvstore.local_cluster import ClusterFailed
-from kvstore.paths import WHOAMI
+from kvstore.values import Get
 from kvstore.verify.faults.fault import Fault
 from kvstore.verify.faults.schedule import chosen_kinds
 from kvstore.verify.history import History, Outcome

@@ -16,9 +16,9 @@ import structlog
 
 from kvstore.access import tokens
 from kvstore.access.rights import ALL, Rights
+from kvstore.api.text_files import read_token
 from kvstore.cluster.model.locks.register import NotChanged, Register
 from kvstore.cluster.runtime.tasks import settle
-from kvstore.settings.files import read_token
 
 TRUSTED_S = 4.0
 """Five seconds are promised; the rest is for requests that are under way."""

@@ -19,11 +19,11 @@ from tempfile import mkstemp
 
 from msgspec import DecodeError, Struct, msgpack
 
+from kvstore.api.platforms import IS_POSIX
 from kvstore.backup import file_locks
 from kvstore.cluster.model.locks import state
 from kvstore.cluster.protocol.snapshot_entries import RESTORE_KEY, Entry, Mark
 from kvstore.storage.fsync import sync_path
-from kvstore.systems import IS_POSIX
 
 KIND = b"kvstore backup "
 MAGIC = KIND + b"1\n"

@@ -9,9 +9,10 @@ from typing import TypeVar
 import msgspec
 from msgspec.structs import replace
 
+from kvstore.api.paths import ACCEPT_PARTIAL, RESTORE, SNAPSHOTS
+from kvstore.api.snapshot_pages import Page, Settling
 from kvstore.backup.chain import entries_of
 from kvstore.backup.file import FRAME_BYTES, Backup, OnProgress, size_of
-from kvstore.backup.pages import Page, Settling
 from kvstore.client.over_http.answers import read
 from kvstore.client.over_http.nodes import Nodes, Request
 from kvstore.client.over_http.older_nodes import ask_past_older
@@ -20,7 +21,6 @@ from kvstore.cluster.runtime.workers import work_on_all
 from kvstore.cluster.snapshots.restore import ENTRIES_MAX, Part
 from kvstore.cluster.snapshots.service import Snapshot
 from kvstore.errors import KvstoreError
-from kvstore.paths import ACCEPT_PARTIAL, RESTORE, SNAPSHOTS
 
 BEGIN_S, STEP_S, DROP_S = 10.0, 60.0, 2.0
 """How long a request is tried. What has begun is worth waiting for a restart."""

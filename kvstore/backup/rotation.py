@@ -7,11 +7,11 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from kvstore.api.error_mapping import rfc3339
+from kvstore.api.platforms import IS_POSIX
 from kvstore.backup import file_locks
 from kvstore.backup.chain import LENGTH_MAX, backups_among, chain_of
 from kvstore.backup.file import PARTIAL, SUFFIX, Backup, BackupError
-from kvstore.systems import IS_POSIX
-from kvstore.told import rfc3339
 
 PATTERN = f"kvstore-*Z{SUFFIX}"
 

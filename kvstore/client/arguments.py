@@ -23,8 +23,8 @@ import orjson
 from msgspec import NODEFAULT, UNSET, UnsetType
 from msgspec.structs import asdict, replace
 
-from kvstore.client.values import Compare, Count, Fence, Fencing, Found, Operation, Put, Step
 from kvstore.errors import BadRequest
+from kvstore.values import Compare, Count, Fence, Fencing, Found, Operation, Put, Step
 
 T = TypeVar("T")
 S = TypeVar("S", bound=Step)

@@ -27,9 +27,9 @@ from kvstore.client.keys import AsyncKeys, AsyncSession, told
 from kvstore.client.lease_keeper import Clock
 from kvstore.client.locking import AsyncElection, AsyncHold, AsyncLock
 from kvstore.client.store import Opened, Results, Store, Terms
-from kvstore.client.values import Consistency, Count, Decision, Entry, LockInfo, LockInfos, Operation
 from kvstore.client.watching import AsyncWatch
 from kvstore.errors import BadRequest
+from kvstore.values import Consistency, Count, Decision, Entry, LockInfo, LockInfos, Operation
 
 Hold = TypeVar("Hold", bound=AsyncHold)
 Given = ParamSpec("Given")

@@ -24,7 +24,7 @@ from kvstore.client.background_loop import BackgroundLoop, closed_during_call
 from kvstore.client.keys import AsyncKeys
 from kvstore.client.store import Store
 from kvstore.client.unpatched import is_patched
-from kvstore.client.values import Consistency
+from kvstore.values import Consistency
 
 Result = TypeVar("Result")
 

@@ -11,7 +11,7 @@ from kvstore.client.credentials import Credentials, File
 from kvstore.client.facade import Client
 from kvstore.client.store import TIMEOUT_S
 from kvstore.client.stores import store_at
-from kvstore.client.values import Consistency
+from kvstore.values import Consistency
 
 
 def connect(

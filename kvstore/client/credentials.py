@@ -141,7 +141,7 @@ def _bare(text: str) -> str:
     """Return the text without the quotes and white space that an env file may leave around it."""
     if not text:
         return text
-    from kvstore.settings.values import bare  # noqa: PLC0415 - this loads the table of all node settings
+    from kvstore.api.text_values import bare  # noqa: PLC0415 - this loads the table of all node settings
 
     return bare(text)
 
@@ -161,7 +161,7 @@ def _reading(*names: str) -> Iterator[None]:
 
 
 def _token_in(file: str) -> str:
-    from kvstore.settings.files import read_token, shown_path  # noqa: PLC0415 - see _bare
+    from kvstore.api.text_files import read_token, shown_path  # noqa: PLC0415 - see _bare
 
     try:
         return read_token(Path(file))

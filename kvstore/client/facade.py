@@ -27,9 +27,9 @@ from kvstore.client.locking import Acquisition, AsyncElection, AsyncHold, AsyncL
 from kvstore.client.store import CALLER, DirectReads, Store
 from kvstore.client.unpatched import is_patched
 from kvstore.client.updating import UPDATE_S, Change, Tries, as_one_of_several
-from kvstore.client.values import Consistency, Entry, Fence, Fencing, Leader, Value, Written
 from kvstore.client.watching import Watch
 from kvstore.errors import KvstoreError, LockLost, VersionMismatch
+from kvstore.values import Consistency, Entry, Fence, Fencing, Leader, Value, Written
 
 Given = ParamSpec("Given")
 Result = TypeVar("Result")

@@ -10,6 +10,7 @@ from typing import Any, TypeVar
 from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
+from kvstore.api.sessions import NEW, Versions
 from kvstore.client.arguments import (
     bytes_of,
     checked,
@@ -24,7 +25,8 @@ from kvstore.client.arguments import (
 )
 from kvstore.client.store import Opened, Store, Terms
 from kvstore.client.updating import UPDATE_S, Change, Tries, as_one_of_several
-from kvstore.client.values import (
+from kvstore.errors import BadRequest, Exists, NotFound, ValueMismatch, VersionMismatch
+from kvstore.values import (
     Append,
     Compare,
     Consistency,
@@ -45,8 +47,6 @@ from kvstore.client.values import (
     Versioned,
     Written,
 )
-from kvstore.errors import BadRequest, Exists, NotFound, ValueMismatch, VersionMismatch
-from kvstore.sessions import NEW, Versions
 
 Result = TypeVar("Result")
 

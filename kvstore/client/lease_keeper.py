@@ -15,8 +15,8 @@ import time
 from collections.abc import Callable
 
 from kvstore.client.store import Store
-from kvstore.client.values import Lease
 from kvstore.errors import KvstoreError, LockLost, NotAllowed
+from kvstore.values import Lease
 
 RENEWED_AFTER = 1 / 3
 """The share of the lease after which it is renewed. Two attempts may fail, and the third is still in time."""

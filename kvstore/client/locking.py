@@ -27,8 +27,8 @@ from typing import Any, Self, TypeVar
 
 from kvstore.client.lease_keeper import Clock, LeaseKeeper
 from kvstore.client.store import TEMPORARY_ERRORS, WAIT_S_MAX, Opened, Store
-from kvstore.client.values import Fence, Leader, Lease
 from kvstore.errors import KvstoreError, LockLost
+from kvstore.values import Fence, Leader, Lease
 
 GIVE_BACK_S = 1.0
 """The timeout for releasing a grant that cannot be used. If the release fails, the lease expires anyway."""

@@ -13,8 +13,9 @@ import msgspec
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from kvstore import checks, limits, size_limits
-from kvstore.client import values
+from kvstore import values
+from kvstore.api import limits, size_limits, validation
+from kvstore.api.error_mapping import expires_in_s, refusal_of, refusal_of_edit, rfc3339, verb_of
 from kvstore.client.arguments import bytes_of
 from kvstore.cluster.model import operations as edits
 from kvstore.cluster.model.changes import OLDEST, highest_seen
@@ -26,7 +27,6 @@ from kvstore.cluster.protocol.messages import KEY_BYTES_MAX
 from kvstore.errors import KIND_OF_CODE, KvstoreError, NotApplied
 from kvstore.storage.ballot import NONE, parse_version, version_text
 from kvstore.storage.record import Record
-from kvstore.told import expires_in_s, refusal_of, refusal_of_edit, rfc3339, verb_of
 
 _NOTHING = Record(OLDEST, OLDEST, False, None)
 """With a version, which a row needs that only remembers a fence."""
@@ -48,20 +48,20 @@ def plan(compare: Sequence[values.Compare], steps: Sequence[values.Step]) -> lis
     """The comparisons, then the steps. Raises BadRequest."""
     planned = [_planned(one, compare=place) for place, one in enumerate(compare)]
     planned += [_planned(one, operation=place) for place, one in enumerate(steps)]
-    checks.transaction([(key, edit) for key, edit, _ in planned])
+    validation.transaction([(key, edit) for key, edit, _ in planned])
     size_limits.check_sent(size_limits.bytes_sent(edit for _, edit, _ in planned))
     return planned
 
 
 def alone(operation: values.Operation, level: Level) -> Planned:
     """One that is no part of a transaction. Raises BadRequest."""
-    return Planned(checks.key(operation.key.encode()), _edit_of(operation, level), {})
+    return Planned(validation.key(operation.key.encode()), _edit_of(operation, level), {})
 
 
 def _planned(one: values.Compare | values.Step, **place: int) -> Planned:
     where = {"key": one.key, **place}
     try:
-        return Planned(checks.key(one.key.encode()), _edit_of(one, Level.STRONG), where)
+        return Planned(validation.key(one.key.encode()), _edit_of(one, Level.STRONG), where)
     except KvstoreError as refusal:
         raise _at(where, refusal) from None
 
@@ -72,8 +72,8 @@ def _edit_of(one: values.Compare | values.Step, level: Level) -> edits.Edit:
     fence = fence_of(one.fence, level, "read" if isinstance(one, values.Get) else "written")
     if isinstance(one, values.Get):
         return edits.Edit(edits.Get(), fence=fence)
-    ttl_ms = 0 if isinstance(one, values.Delete) or one.ttl is None else checks.ttl_ms(one.ttl * 1000)
-    return edits.Edit(_action_of(one), checks.condition(condition_of(one.if_match), level), None, fence, ttl_ms)
+    ttl_ms = 0 if isinstance(one, values.Delete) or one.ttl is None else validation.ttl_ms(one.ttl * 1000)
+    return edits.Edit(_action_of(one), validation.condition(condition_of(one.if_match), level), None, fence, ttl_ms)
 
 
 def _action_of(step: values.Put | values.Delete | values.Edit) -> edits.Set | edits.Add | edits.Append | edits.Touch:
@@ -83,9 +83,12 @@ def _action_of(step: values.Put | values.Delete | values.Edit) -> edits.Set | ed
         case values.Touch():
             return edits.Touch()
         case values.Incr():
-            return checks.addition(step.by, step.min, step.max)
-    value, content_type = bytes_of(step.value), checks.content_type(step.content_type or limits.DEFAULT_CONTENT_TYPE)
-    checks.value_size(len(value), limits.VALUE_BYTES_MAX)
+            return validation.addition(step.by, step.min, step.max)
+    value, content_type = (
+        bytes_of(step.value),
+        validation.content_type(step.content_type or limits.DEFAULT_CONTENT_TYPE),
+    )
+    validation.value_size(len(value), limits.VALUE_BYTES_MAX)
     if isinstance(step, values.Append):
         return edits.Append(value, content_type, limits.VALUE_BYTES_MAX)
     return edits.Set(value, content_type, step.keep_ttl, tells_old=isinstance(step, values.GetSet))
@@ -115,20 +118,20 @@ def version_of(name: str, said: str | None) -> int:
     try:
         return NONE if said is None else parse_version(said)
     except ValueError as fault:
-        raise checks.bad(name, f"{fault}; give the version as it came") from None
+        raise validation.bad(name, f"{fault}; give the version as it came") from None
 
 
 def fence_of(fence: values.Fence | values.Fencing | None, level: Level, done: str) -> Fence | None:
     """Of an operation. done: what it would have, read or written. Raises BadRequest."""
     if not isinstance(fence, values.Fence):
         return None
-    return checks.fence(fence.lock.encode(), fence.fence, level, done)
+    return validation.fence(fence.lock.encode(), fence.fence, level, done)
 
 
 def bounds(prefix: str, after: str | None) -> tuple[bytes, bytes | None]:
     """Of a listing. Raises BadRequest."""
-    first = checks.text("prefix", prefix.encode(), KEY_BYTES_MAX, bytes_min=0)
-    return first, checks.text("after", after.encode(), KEY_BYTES_MAX) if after else None
+    first = validation.text("prefix", prefix.encode(), KEY_BYTES_MAX, bytes_min=0)
+    return first, validation.text("after", after.encode(), KEY_BYTES_MAX) if after else None
 
 
 def end_of(prefix: bytes) -> bytes | None:

@@ -21,10 +21,10 @@ from typing import Any, Protocol
 
 from msgspec import Struct, UnsetType
 
-from kvstore.client import values
+from kvstore import values
+from kvstore.api.sessions import Versions
 from kvstore.client.events import News
 from kvstore.errors import KvstoreError, NoNodeReachable, OutcomeUnknown, Unavailable
-from kvstore.sessions import Versions
 
 Results = list[values.Value | values.Written | KvstoreError | None]
 """Of a batch: one for each operation, in order."""

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from kvstore.addresses import kind_of, parse_endpoints, path_of, texts_of
+from kvstore.api.addresses import kind_of, parse_endpoints, path_of, texts_of
 from kvstore.client.credentials import NOBODY, Credentials
 from kvstore.client.store import TIMEOUT_S, Store
 

@@ -7,8 +7,8 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 from kvstore.client.arguments import seconds_of
-from kvstore.client.values import Data, Value
 from kvstore.errors import OutcomeUnknown, VersionMismatch
+from kvstore.values import Data, Value
 
 Change = Callable[[Value | None], Data | None]
 """Told what the key holds, None where that is nothing; returns what it is to hold. None leaves it as it is."""

@@ -7,10 +7,10 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable
 
-from kvstore.client import values
+from kvstore import values
+from kvstore.api.sessions import version_lost
 from kvstore.client.plans import version_of
 from kvstore.client.store import Terms
-from kvstore.sessions import version_lost
 from kvstore.storage.ballot import BALLOT_MAX, NONE, parse_version
 
 

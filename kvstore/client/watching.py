@@ -13,12 +13,12 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, 
 from contextlib import aclosing, suppress
 from typing import Any, Self
 
+from kvstore.api.limits import LIST_LIMIT_MAX
 from kvstore.client.events import Event, News
 from kvstore.client.outage import Outage
 from kvstore.client.store import Opened, Store, Terms
-from kvstore.client.values import Entry, Page
 from kvstore.errors import NoNodeReachable, OutcomeUnknown, ReadFailed, Unavailable
-from kvstore.limits import LIST_LIMIT_MAX
+from kvstore.values import Entry, Page
 
 GONE_MAX = 100_000
 """Deleted keys that are remembered: more than a node's log has, so none of their values can still be on its way."""

@@ -9,7 +9,7 @@ from math import inf
 from pathlib import Path
 from time import monotonic
 
-from kvstore import checks
+from kvstore.api import validation
 from kvstore.backup.chain import entries_of
 from kvstore.backup.file import FRAME_BYTES, Backup, Head, Writer, all_but, size_of
 from kvstore.cluster.protocol.snapshot_entries import Entry
@@ -75,7 +75,7 @@ async def save(source: Side, path: Path, report: Report) -> Backup:
                 expires_at_ms = 0 if item.expires_s == inf else int((zero_s + item.expires_s) * 1000)
                 try:
                     writer.add(
-                        Entry(checks.key(item.key.encode()), version, item.value, item.content_type, expires_at_ms)
+                        Entry(validation.key(item.key.encode()), version, item.value, item.content_type, expires_at_ms)
                     )
                 except BadRequest as refusal:
                     report.refuse(item.key, refusal)

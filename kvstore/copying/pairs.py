@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from msgspec import Struct
 
-from kvstore.limits import OPERATIONS_MAX
+from kvstore.api.limits import OPERATIONS_MAX
 
 EXPIRY_SLACK_S = 5.0
 """So far apart two expiries are the same: a time to live is on its way for a while, and engines count whole seconds."""

@@ -17,11 +17,11 @@ from time import monotonic
 from typing import TypeVar
 
 from kvstore import errors
+from kvstore.api.limits import LIST_LIMIT_MAX, TTL_S_MIN
 from kvstore.client.store import Results, Store, Terms
-from kvstore.client.values import Delete, Entry, Get, Put, Value
 from kvstore.copying.pairs import Item, Pages, Pair
 from kvstore.errors import KvstoreError
-from kvstore.limits import LIST_LIMIT_MAX, TTL_S_MIN
+from kvstore.values import Delete, Entry, Get, Put, Value
 
 TRY_S, PAUSE_S = 20.0, 0.2
 MAY_PASS = (errors.Unavailable, errors.NoNodeReachable, errors.OutcomeUnknown, errors.ReadFailed)

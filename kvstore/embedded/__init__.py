@@ -11,8 +11,8 @@ from kvstore.client.arguments import seconds_of
 from kvstore.client.asynchronous import AsyncClient
 from kvstore.client.facade import Client
 from kvstore.client.store import TIMEOUT_S
-from kvstore.client.values import Consistency
 from kvstore.embedded.file_store import FileStore
+from kvstore.values import Consistency
 
 __all__ = ["open", "open_async"]
 

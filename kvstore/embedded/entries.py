@@ -14,8 +14,10 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
-from kvstore import checks, errors, limits
-from kvstore.client import plans, values
+from kvstore import errors, values
+from kvstore.api import limits, validation
+from kvstore.api.error_mapping import expires_in_s, refusal_of
+from kvstore.client import plans
 from kvstore.client.arguments import bytes_of
 from kvstore.client.store import Results, Terms
 from kvstore.cluster.model.changes import OLDEST, Put, Settle
@@ -28,7 +30,6 @@ from kvstore.storage.engine import CommitFailed, DiskFull, StorageError
 from kvstore.storage.record import Record
 from kvstore.storage.shared_file.errors import EntryDamaged, FileBusy, FileUnusable
 from kvstore.storage.shared_file.transaction import Reading, Writing
-from kvstore.told import expires_in_s, refusal_of
 
 SWEEP_MAX = 4
 """Expired values that a write deletes beside its own work, so that those that nobody reads don't stay for ever."""
@@ -45,32 +46,32 @@ Step = WriteRequest | ReadRequest | KvstoreError
 
 def level_of(terms: Terms) -> Level:
     """The level; strong unless another is named. Raises BadRequest, too where one replica can't be what is asked."""
-    level = Level.STRONG if terms.consistency is None else checks.level(terms.consistency)
+    level = Level.STRONG if terms.consistency is None else validation.level(terms.consistency)
     if terms.r is not None:
-        checks.replicas("r", terms.r, level, _N)
+        validation.replicas("r", terms.r, level, _N)
     if terms.w is not None:
-        checks.replicas("w", terms.w, level, _N)
+        validation.replicas("w", terms.w, level, _N)
     return level
 
 
 def step_of(operation: values.Operation, level: Level) -> WriteRequest | ReadRequest:
     """The operation as the cluster's own functions take it, checked. Raises BadRequest."""
-    key, value, content_type, ttl_ms = checks.key(operation.key.encode()), None, "", 0
+    key, value, content_type, ttl_ms = validation.key(operation.key.encode()), None, "", 0
     if isinstance(operation, values.Get):
         return ReadRequest(key, level, _N, 0.0, plans.fence_of(operation.fence, level, "read"))
     if isinstance(operation, values.Put):
         value = bytes_of(operation.value)
-        checks.value_size(len(value), limits.VALUE_BYTES_MAX)
-        content_type = checks.content_type(operation.content_type or limits.DEFAULT_CONTENT_TYPE)
-        ttl_ms = 0 if operation.ttl is None else checks.ttl_ms(operation.ttl * 1000)
-    condition = checks.condition(plans.condition_of(operation.if_match), level)
+        validation.value_size(len(value), limits.VALUE_BYTES_MAX)
+        content_type = validation.content_type(operation.content_type or limits.DEFAULT_CONTENT_TYPE)
+        ttl_ms = 0 if operation.ttl is None else validation.ttl_ms(operation.ttl * 1000)
+    condition = validation.condition(plans.condition_of(operation.if_match), level)
     fence = plans.fence_of(operation.fence, level, "written")
     return WriteRequest(key, value, content_type, level, _N, 0.0, condition, ttl_ms, fence)
 
 
 def steps_of(operations: Sequence[values.Operation], level: Level) -> list[Step]:
     """Those of a batch, each checked for itself. Raises TooLarge where there is too much of them."""
-    checks.operations(len(operations))
+    validation.operations(len(operations))
     plans.check_size(operations)
     steps: list[Step] = []
     for operation in operations:

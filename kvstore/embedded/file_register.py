@@ -27,6 +27,7 @@ from pathlib import Path
 
 import msgspec
 
+from kvstore.api.error_mapping import lock_held
 from kvstore.cluster.model.locks.lease_tracker import LeaseWatch
 from kvstore.cluster.model.locks.lock import Lock
 from kvstore.cluster.model.locks.register import Changed, Function, MayBeChanged, NotChanged
@@ -39,7 +40,6 @@ from kvstore.storage.engine import CommitFailed, StorageError
 from kvstore.storage.shared_file.errors import FileBusy
 from kvstore.storage.shared_file.rows import Cell
 from kvstore.storage.shared_file.transaction import Writing
-from kvstore.told import lock_held
 
 # -- moments -----------------------------------------------------------------------------------------------------------
 # The kernel's monotonic clock is the same for all processes of a host from one boot to the next, but for those in a

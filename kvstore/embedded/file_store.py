@@ -14,8 +14,13 @@ from typing import Any, TypeVar
 import msgspec
 from msgspec import UNSET, UnsetType
 
-from kvstore import checks
-from kvstore.client import plans, values
+from kvstore import values
+from kvstore.api import validation
+from kvstore.api.error_mapping import lock_lost
+from kvstore.api.idempotency import fingerprints, legacy
+from kvstore.api.idempotency.fingerprints import Fingerprints
+from kvstore.api.limits import LIST_LIMIT_MAX
+from kvstore.client import plans
 from kvstore.client.events import News
 from kvstore.client.store import TIMEOUT_S, Part, Results, Terms
 from kvstore.client.wanted import Wanted, note_in_session
@@ -32,15 +37,11 @@ from kvstore.embedded.attempts import Attempts
 from kvstore.embedded.entries import Expired, storage_error
 from kvstore.embedded.file_register import FileRegister, LeaseTimes, LockRegister, Wait, era_of_host
 from kvstore.errors import KvstoreError, LockHeld, OutcomeUnknown, Unavailable
-from kvstore.idempotency import fingerprints, legacy
-from kvstore.idempotency.fingerprints import Fingerprints
-from kvstore.limits import LIST_LIMIT_MAX
 from kvstore.storage.engine import StorageError
 from kvstore.storage.shared_file.direct import Declined
 from kvstore.storage.shared_file.file import SharedFile
 from kvstore.storage.shared_file.rows import Cell
 from kvstore.storage.shared_file.transaction import Reading, Writing
-from kvstore.told import lock_lost
 
 T = TypeVar("T")
 
@@ -114,7 +115,7 @@ class FileStore:
     def read_direct(self, key: str, terms: Terms, may_queue: bool = True) -> values.Value | UnsetType | None:
         """See DirectReads. may_queue: whether to wait for the direct read of another thread."""
         try:
-            level, encoded = entries.level_of(terms), checks.key(key.encode())
+            level, encoded = entries.level_of(terms), validation.key(key.encode())
             record = self._file.read_direct(encoded, may_queue)
         except (Declined, KvstoreError, UnicodeEncodeError):
             return UNSET
@@ -145,7 +146,7 @@ class FileStore:
 
     async def txn(self, compare: Sequence[values.Compare], steps: Sequence[values.Step], terms: Terms) -> list[Any]:
         """All or nothing."""
-        checks.require_strong("change that depends on the value", entries.level_of(terms), "written")
+        validation.require_strong("change that depends on the value", entries.level_of(terms), "written")
         planned = plans.plan(compare, steps)
         is_read = not any(one.edit.writes for one in planned)
 
@@ -178,14 +179,14 @@ class FileStore:
         """A part of the keys with this prefix."""
         entries.level_of(terms)
         first, behind = plans.bounds(prefix, after)
-        count, now_ms = checks.limit(limit), self._clock.wall_ms()
+        count, now_ms = validation.limit(limit), self._clock.wall_ms()
         return await self._settled(
             lambda file: entries.page(file, first, behind, count, with_values, now_ms), terms.timeout_s
         )
 
     def changes(self, prefix: str, after: str | None, *, with_values: bool) -> AsyncGenerator[News]:
         """Whichever process makes them."""
-        first = checks.text("prefix", prefix.encode(), KEY_BYTES_MAX, bytes_min=0)
+        first = validation.text("prefix", prefix.encode(), KEY_BYTES_MAX, bytes_min=0)
         return watching.changes(partial(self._settled, timeout_s=None), self._clock, first, after, with_values)
 
     async def batch(self, operations: Sequence[values.Operation], terms: Terms) -> Results:
@@ -234,8 +235,8 @@ class FileStore:
     ) -> values.Lease:
         """Takes the lock. When the call is cancelled, or fails, what may have been granted is given back."""
         token = secrets.token_hex(TOKEN_BYTES)
-        ttl_ms, wait_s = checks.lease_ms(ttl_s * 1000), checks.total_wait_s(wait_s)
-        wish = Wish(checks.owner("owner", owner), token_digest(token), ttl_ms, checks.permits(permits))
+        ttl_ms, wait_s = validation.lease_ms(ttl_s * 1000), validation.total_wait_s(wait_s)
+        wish = Wish(validation.owner("owner", owner), token_digest(token), ttl_ms, validation.permits(permits))
         lock, register = self._lock(name)
         wait = Wait(lock, register, self._times, wish, wait_s, self._random)
         try:
@@ -263,18 +264,18 @@ class FileStore:
         token: str,
         timeout_s: float | None,
     ) -> None:
-        digest = token_digest(checks.token(token))
+        digest = token_digest(validation.token(token))
         if await self._stepped(step(self._lock(name)[0], digest, self._deadline(timeout_s))) is None:
             raise lock_lost()
 
     async def lock_info(self, name: str, *, timeout_s: float | None) -> values.LockInfo | None:
         """The lock as it stands; None where nobody holds it."""
-        key = lock_key(checks.lock_name(name.encode()))
+        key = lock_key(validation.lock_name(name.encode()))
         return self._shown(key, await self._read(lambda file: file.register(key), timeout_s))
 
     async def locks(self, prefix: str, *, timeout_s: float | None) -> list[values.LockInfo]:
         """All locks with this prefix that somebody holds."""
-        checks.text("prefix", prefix.encode(), KEY_BYTES_MAX, bytes_min=0)
+        validation.text("prefix", prefix.encode(), KEY_BYTES_MAX, bytes_min=0)
         first = lock_key(prefix)
         bound = plans.end_of(first)
         assert bound is not None
@@ -290,7 +291,7 @@ class FileStore:
 
     async def propose(self, name: str, candidate: str, value: Any, *, timeout_s: float | None) -> values.Decision:
         """Decides the vote if nobody has."""
-        proposal = checks.proposal(checks.owner("candidate", candidate), msgspec.json.encode(value))
+        proposal = validation.proposal(validation.owner("candidate", candidate), msgspec.json.encode(value))
         voted = await self._stepped(self._vote(name).propose(proposal, self._deadline(timeout_s)))
         return plans.decision_of(name, voted.decision, voted.is_new)
 
@@ -327,12 +328,12 @@ class FileStore:
             raise _register_error(error, is_read) from error
 
     def _lock(self, name: str) -> tuple[Lock, LockRegister]:
-        key = lock_key(checks.lock_name(name.encode()))
+        key = lock_key(validation.lock_name(name.encode()))
         register = LockRegister(key, self._attempts, self._clock, self._era, self._times)
         return Lock(key, register, self._times), register
 
     def _vote(self, name: str) -> Vote:
-        return Vote(FileRegister(vote_key(checks.lock_name(name.encode())), self._attempts, self._clock))
+        return Vote(FileRegister(vote_key(validation.lock_name(name.encode())), self._attempts, self._clock))
 
     def _shown(self, key: bytes, cell: Cell) -> values.LockInfo | None:
         """The lock that the cell holds, without grants that are over: whoever comes may take them."""

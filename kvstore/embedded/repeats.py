@@ -14,14 +14,14 @@ from typing import Any
 
 import msgspec
 
+from kvstore.api.idempotency import legacy
+from kvstore.api.idempotency.fingerprints import Fingerprints
 from kvstore.client import plans
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.protocol.disk_full import REGISTER
 from kvstore.cluster.protocol.intents import VERDICT_KEPT_MS
 from kvstore.embedded.entries import SWEEP_MAX, Step
 from kvstore.errors import KvstoreError
-from kvstore.idempotency import legacy
-from kvstore.idempotency.fingerprints import Fingerprints
 from kvstore.storage.shared_file.rows import Cell
 from kvstore.storage.shared_file.transaction import Reading, Writing
 

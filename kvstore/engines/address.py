@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from importlib.metadata import EntryPoint, entry_points
 from urllib.parse import quote, unquote, urlsplit
 
-from kvstore.addresses import parse_endpoints
+from kvstore.api.addresses import parse_endpoints
 from kvstore.client.credentials import Credentials
 from kvstore.engines.engine import Engine
 

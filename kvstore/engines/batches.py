@@ -6,6 +6,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from copy import copy
 
+from kvstore.api.limits import DEFAULT_CONTENT_TYPE
 from kvstore.client.plans import Planned
 from kvstore.client.store import Results
 from kvstore.cluster.model.consistency import Level
@@ -15,7 +16,6 @@ from kvstore.engines.leases import Leases
 from kvstore.engines.marks import Mark
 from kvstore.engines.transactions import Transaction
 from kvstore.errors import KvstoreError, OutcomeUnknown, TooLarge, Unavailable
-from kvstore.limits import DEFAULT_CONTENT_TYPE
 
 Part = tuple[int, ...]
 """Places in the batch."""

@@ -10,7 +10,6 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
-from kvstore.client.values import Receipt
 from kvstore.cluster.model.consistency import Level
 from kvstore.engines.engine import Cell, Engine, Write
 from kvstore.engines.layout_version import LayoutVersion
@@ -25,6 +24,7 @@ from kvstore.errors import (
     ReadTimedOut,
     Unavailable,
 )
+from kvstore.values import Receipt
 
 T = TypeVar("T")
 

@@ -13,7 +13,8 @@ from typing import Any, TypeVar
 import aiohttp
 import msgspec
 
-from kvstore import addresses, errors
+from kvstore import errors
+from kvstore.api import addresses
 from kvstore.client.over_http.connections import Connections
 from kvstore.engines.address import Address
 from kvstore.engines.engine import Cell, Change, Compacted, Found, Lease, Write

@@ -15,13 +15,13 @@ from itertools import islice
 from math import inf
 from typing import Literal
 
+from kvstore.api.limits import LIST_LIMIT_MAX
 from kvstore.client.events import Event
 from kvstore.engines import layout
 from kvstore.engines.calls import Call, each
 from kvstore.engines.engine import Cell, Change, Compacted, LeasedPut, Write
 from kvstore.engines.layout import DELETED, EXPIRED, NOTE, Note
 from kvstore.errors import DiskFull, NotAllowed, TooLarge
-from kvstore.limits import LIST_LIMIT_MAX
 from kvstore.storage.ballot import version_text
 
 GRACE_MS = 1_500

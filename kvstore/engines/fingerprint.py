@@ -12,10 +12,10 @@ from collections.abc import Awaitable, Callable, Iterable
 from hashlib import blake2b
 from typing import Any, NamedTuple
 
+from kvstore.api.limits import LIST_LIMIT_MAX
 from kvstore.engines import layout
 from kvstore.engines.calls import Call
 from kvstore.engines.engine import Change, Compacted, Found
-from kvstore.limits import LIST_LIMIT_MAX
 
 
 class Fingerprint(NamedTuple):

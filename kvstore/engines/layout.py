@@ -13,11 +13,11 @@ from urllib.parse import quote, unquote
 
 import msgspec
 
-from kvstore import checks
+from kvstore.api import validation
+from kvstore.api.limits import DEFAULT_CONTENT_TYPE
 from kvstore.client import plans
 from kvstore.engines.engine import Cell
 from kvstore.errors import BadRequest, NotApplied, Unsupported
-from kvstore.limits import DEFAULT_CONTENT_TYPE
 
 T = TypeVar("T")
 
@@ -82,7 +82,7 @@ def check(key: bytes) -> None:
 def is_shown(key: bytes) -> bool:
     """Whether listings and watches have it: not ours, nor another program's that no call could name."""
     try:
-        return not checks.key(key).startswith(RESERVED)
+        return not validation.key(key).startswith(RESERVED)
     except BadRequest:
         return False
 

@@ -8,11 +8,11 @@ from collections import Counter
 from collections.abc import Mapping
 from functools import partial
 
+from kvstore.api.limits import TTL_S_MIN
 from kvstore.cluster.protocol.intents import VERDICT_KEPT_MS
 from kvstore.engines.calls import Call, each
 from kvstore.engines.server_clock import wall_ms
 from kvstore.errors import Unsupported
-from kvstore.limits import TTL_S_MIN
 
 SHARED_S = 10.0
 """So long the marks of writes are bound to the same lease. Longer, and the engine would delete too many in one step."""

@@ -15,14 +15,14 @@ from itertools import groupby, takewhile
 
 import msgspec
 
-from kvstore.client.values import Holder, LockInfo
+from kvstore.api.error_mapping import lock_held
 from kvstore.cluster.model.locks.state import Grant, LockState, Wish, acquired
 from kvstore.engines import layout
 from kvstore.engines.calls import PASSING, PAUSE_S_MAX, Call, each
 from kvstore.engines.engine import Cell, Write
 from kvstore.engines.reading import wall_ms, whole
 from kvstore.errors import KvstoreError, LockHeld, NoNodeReachable
-from kvstore.told import lock_held
+from kvstore.values import Holder, LockInfo
 
 PLACE_S = 4.0
 """The lease of one who waits: so long a dead one holds up the line."""

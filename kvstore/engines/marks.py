@@ -10,11 +10,11 @@ from typing import Annotated, Any
 
 import msgspec
 
+from kvstore.api.idempotency import legacy
+from kvstore.api.idempotency.fingerprints import Fingerprints, fingerprint
 from kvstore.client import plans
 from kvstore.engines import layout
 from kvstore.engines.engine import Cell, Write
-from kvstore.idempotency import legacy
-from kvstore.idempotency.fingerprints import Fingerprints, fingerprint
 
 _Hex = Annotated[str, msgspec.Meta(pattern="^([0-9a-f]{2})*$")]
 

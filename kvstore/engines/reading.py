@@ -7,17 +7,17 @@ import logging
 from collections.abc import Mapping, Sequence
 from functools import partial
 
-from kvstore.client.values import Entry, Page
+from kvstore.api.error_mapping import expires_in_s
+from kvstore.api.limits import BATCH_BYTES_MAX, LIST_LIMIT_MAX, VALUE_BYTES_MAX
 from kvstore.cluster.model.consistency import Level
 from kvstore.engines import expiry, layout, server_clock
 from kvstore.engines.calls import Call, each
 from kvstore.engines.engine import Cell, Engine, Found
 from kvstore.engines.layout import NOTE, RESERVED
 from kvstore.errors import NotAllowed, OutcomeUnknown
-from kvstore.limits import BATCH_BYTES_MAX, LIST_LIMIT_MAX, VALUE_BYTES_MAX
 from kvstore.storage.ballot import version_text
 from kvstore.storage.record import Record
-from kvstore.told import expires_in_s
+from kvstore.values import Entry, Page
 
 FIRST_SCAN_KEYS = BATCH_BYTES_MAX // VALUE_BYTES_MAX
 """Of a page, before anything is known of the size of its values."""

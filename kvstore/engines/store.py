@@ -13,8 +13,12 @@ from weakref import WeakValueDictionary
 
 import msgspec
 
-from kvstore import checks
-from kvstore.client import plans, values
+from kvstore import values
+from kvstore.api import validation
+from kvstore.api.error_mapping import lock_lost
+from kvstore.api.idempotency import fingerprints, legacy
+from kvstore.api.idempotency.fingerprints import Fingerprints
+from kvstore.client import plans
 from kvstore.client.credentials import Credentials
 from kvstore.client.events import News
 from kvstore.client.plans import Planned
@@ -35,9 +39,6 @@ from kvstore.engines.marks import Mark
 from kvstore.engines.reading import Listing, wall_ms
 from kvstore.engines.transactions import Transaction, at_revision, is_blind, may_change
 from kvstore.errors import BadRequest, KvstoreError, LockHeld, OutcomeUnknown, TooLarge, Unsupported
-from kvstore.idempotency import fingerprints, legacy
-from kvstore.idempotency.fingerprints import Fingerprints
-from kvstore.told import lock_lost
 
 REVISION_MAX = 1 << 48
 """No engine makes this many commits. The versions of a cluster or a file contain a time, and are far higher."""
@@ -104,13 +105,13 @@ class EngineStore:
 
     async def txn(self, compare: Sequence[values.Compare], steps: Sequence[values.Step], terms: Terms) -> list[Any]:
         """All or nothing."""
-        checks.require_strong("change that depends on the value", self._level(terms), "written")
+        validation.require_strong("change that depends on the value", self._level(terms), "written")
         return await self._carried_out(plans.plan(compare, steps), terms)
 
     async def batch(self, operations: Sequence[values.Operation], terms: Terms) -> Results:
         """One result for each, in order."""
         level, key = self._level(terms), terms.idempotency_key
-        checks.operations(len(operations))
+        validation.operations(len(operations))
         plans.check_size(operations)
         call = self._call(terms.timeout_s, is_read=all(isinstance(one, values.Get) for one in operations))
         steps: list[Planned | KvstoreError] = []
@@ -141,7 +142,7 @@ class EngineStore:
     async def page(self, prefix: str, after: str | None, limit: int, terms: Terms, *, with_values: bool) -> values.Page:
         """A part of the keys with this prefix."""
         listing = Listing(self._call(terms.timeout_s, is_read=True), self._level(terms), *plans.bounds(prefix, after))
-        return await listing.page(checks.limit(limit), with_values)
+        return await listing.page(validation.limit(limit), with_values)
 
     async def count_part(self, prefix: str, after: str | None, terms: Terms) -> Part:
         """Counts a page."""
@@ -243,9 +244,9 @@ class EngineStore:
         self, name: str, *, owner: str, ttl_s: float, wait_s: float, permits: int, timeout_s: float | None
     ) -> values.Lease:
         """Takes the lock. When the call is cancelled, or fails, what may have been granted is given back."""
-        token, call, ttl_ms = secrets.token_hex(24), self._call(timeout_s), checks.lease_ms(ttl_s * 1000)
-        wish = Wish(checks.owner("owner", owner), token_digest(token), ttl_ms, checks.permits(permits))
-        name, wait_s = checks.lock_name(name.encode()), checks.total_wait_s(wait_s)
+        token, call, ttl_ms = secrets.token_hex(24), self._call(timeout_s), validation.lease_ms(ttl_s * 1000)
+        wish = Wish(validation.owner("owner", owner), token_digest(token), ttl_ms, validation.permits(permits))
+        name, wait_s = validation.lock_name(name.encode()), validation.total_wait_s(wait_s)
         wait = locks.Wait(call, name, wish, wait_s, was_reached=self._has_locked)
         try:
             grant = await wait.granted()
@@ -276,7 +277,7 @@ class EngineStore:
 
     async def lock_info(self, name: str, *, timeout_s: float | None) -> values.LockInfo | None:
         """The lock as it stands; None where nobody holds it."""
-        key = layout.lock_key(checks.lock_name(name.encode()))
+        key = layout.lock_key(validation.lock_name(name.encode()))
         return next(iter(await locks.held_below(self._call(timeout_s, is_read=True), key)), None)
 
     async def locks(self, prefix: str, *, timeout_s: float | None) -> list[values.LockInfo]:
@@ -288,7 +289,7 @@ class EngineStore:
 
     async def propose(self, name: str, candidate: str, value: Any, *, timeout_s: float | None) -> values.Decision:
         """Decides the vote if nobody has."""
-        proposal = checks.proposal(checks.owner("candidate", candidate), msgspec.json.encode(value))
+        proposal = validation.proposal(validation.owner("candidate", candidate), msgspec.json.encode(value))
         key, call, ours = _vote_key(name), self._call(timeout_s), vote.Decision(proposal, wall_ms())
         with call.writing():
             while (found := await call.cell(key)) is None:
@@ -318,7 +319,7 @@ class EngineStore:
                     f"answer; nothing was done. Leave {count} out, and choose a level.",
                     feature=count,
                 )
-        return Level.STRONG if terms.consistency is None else checks.level(terms.consistency)
+        return Level.STRONG if terms.consistency is None else validation.level(terms.consistency)
 
 
 def _fingerprints_of(planned: Sequence[Planned]) -> Fingerprints:
@@ -326,11 +327,11 @@ def _fingerprints_of(planned: Sequence[Planned]) -> Fingerprints:
 
 
 async def _lease_of(call: Call, name: str, token: str) -> int:
-    place = await call.cell(layout.lock_key(checks.lock_name(name.encode()), token_digest(checks.token(token))))
+    place = await call.cell(layout.lock_key(validation.lock_name(name.encode()), token_digest(validation.token(token))))
     if place is None or place.value != locks.HOLDS:
         raise lock_lost()
     return place.lease
 
 
 def _vote_key(name: str) -> bytes:
-    return layout.VOTE + checks.lock_name(name.encode()).encode()
+    return layout.VOTE + validation.lock_name(name.encode()).encode()

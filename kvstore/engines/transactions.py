@@ -13,7 +13,6 @@ from msgspec.structs import replace
 
 from kvstore.client import plans
 from kvstore.client.plans import Planned
-from kvstore.client.values import Value, Written
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.locks.state import LockState
 from kvstore.cluster.model.operations import Edit, Set
@@ -27,6 +26,7 @@ from kvstore.engines.marks import Mark
 from kvstore.engines.reading import records_of
 from kvstore.storage.ballot import BALLOT_MAX, NONE, version_text
 from kvstore.storage.record import Record
+from kvstore.values import Value, Written
 
 PENDING = BALLOT_MAX
 """Stands for the version of what is written until the commit has told it."""

@@ -16,13 +16,13 @@ from aiohttp import hdrs
 from kvstore.access.keyring import ROOT, Caller, Keyring
 from kvstore.access.rights import Grant, Right, Span
 from kvstore.access.tokens import SECRET
+from kvstore.api.error_mapping import rfc3339
+from kvstore.api.paths import KEYS, LIVE
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import Fence
 from kvstore.config import NodeConfig
 from kvstore.http.answers import Problem
 from kvstore.http.conditions import KV_FENCE, fence_of
-from kvstore.paths import KEYS, LIVE
-from kvstore.told import rfc3339
 
 if TYPE_CHECKING:
     from kvstore.http.dispatch import Route, Visit

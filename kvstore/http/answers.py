@@ -21,13 +21,13 @@ from aiohttp import ClientConnectionResetError, HttpVersion11
 from aiohttp.web import BaseRequest
 from multidict import CIMultiDictProxy
 
+from kvstore.api.error_mapping import refusal_of
+from kvstore.api.idempotency.fingerprints import VERSION
+from kvstore.api.sessions import version_lost
 from kvstore.cluster.model import requests
 from kvstore.errors import KvstoreError, Outcome
 from kvstore.http.backend import ClusterView
-from kvstore.idempotency.fingerprints import VERSION
-from kvstore.sessions import version_lost
 from kvstore.storage.ballot import version_text
-from kvstore.told import refusal_of
 
 # -- the head of a request ---------------------------------------------------------------------------------------------
 

@@ -8,9 +8,9 @@ from urllib.parse import unquote
 from aiohttp import hdrs
 
 from kvstore.access.tokens import without_secrets
+from kvstore.api.error_mapping import rfc3339
 from kvstore.http.access import For
 from kvstore.http.answers import REPLAYED, Answer
-from kvstore.told import rfc3339
 
 if TYPE_CHECKING:
     from kvstore.http.dispatch import Routes, Visit

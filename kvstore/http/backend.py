@@ -13,6 +13,7 @@ from typing import Any, Literal, Protocol, TypeVar
 
 import msgspec
 
+from kvstore.api.stats_report import Report
 from kvstore.cluster.coordination.reading.replica_inspector import Copies
 from kvstore.cluster.coordination.reading.sizes import Entries
 from kvstore.cluster.membership.topology import Topology
@@ -26,7 +27,6 @@ from kvstore.cluster.snapshots.service import Snapshots
 from kvstore.cluster.transactions.outcomes import TransactionOutcome, TransactionRequest
 from kvstore.cluster.watching.events import Watcher
 from kvstore.cluster.watching.service import Watch
-from kvstore.stats.report import Report
 
 MemberState = Literal["self", "alive", "suspect", "down"]
 """How a node sees a member: itself, heard lately, not heard for a while, given up on for routing."""

@@ -22,10 +22,13 @@ import structlog
 from msgspec import UNSET, Raw, Struct, UnsetType
 from msgspec.structs import replace
 
-from kvstore import checks
 from kvstore.access.keyring import Caller
 from kvstore.access.rights import Right
-from kvstore.checks import bad
+from kvstore.api import validation
+from kvstore.api.limits import BATCH_BODY_BYTES_MAX, BATCH_BYTES_MAX, DEFAULT_CONTENT_TYPE
+from kvstore.api.paths import value_members
+from kvstore.api.size_limits import check_sent
+from kvstore.api.validation import bad
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import (
     ALWAYS,
@@ -59,10 +62,7 @@ from kvstore.http.json_outline import outline_of
 from kvstore.http.kv import choose_anew, expiry_members
 from kvstore.http.parameters import Choice, parse_ttl
 from kvstore.http.value_budget import BUDGET_BYTES, SMALL_BYTES
-from kvstore.limits import BATCH_BODY_BYTES_MAX, BATCH_BYTES_MAX, DEFAULT_CONTENT_TYPE
 from kvstore.logs import escape_key
-from kvstore.paths import value_members
-from kvstore.size_limits import check_sent
 from kvstore.storage.ballot import version_text
 
 # -- operations: how they are written, and the requests that they stand for --------------------------------------------
@@ -119,7 +119,7 @@ def parse_batch(body: bytes) -> Sequence[Sent]:
     at_once = _parse_at_once(body) if len(body) <= AT_ONCE_BYTES_MAX else None
     outline = outline_of(body)
     operations = decode_json(body, BatchBody).operations if at_once is None else at_once
-    checks.operations(len(operations))
+    validation.operations(len(operations))
     if at_once is None:
         refuse_ambiguity(outline)
     return operations
@@ -153,7 +153,7 @@ def name_of(sent: Sent) -> Named:
 def parse_operation(sent: Sent, choice: Choice, value_bytes_max: int) -> ReadRequest | WriteRequest:
     """The request that the operation stands for. Raises BadRequest."""
     operation = sent if isinstance(sent, WrittenOperation) else decode_json(sent, WrittenOperation)
-    key = checks.key(operation.key.encode())
+    key = validation.key(operation.key.encode())
     if operation.op == "get":
         refuse_fields(operation, (*_FOR_PUT_ONLY, "if_match", "create"))
         return ReadRequest(key, choice.level, choice.reads_needed, choice.timeout_s, fence_in(operation, choice.level))
@@ -162,11 +162,11 @@ def parse_operation(sent: Sent, choice: Choice, value_bytes_max: int) -> ReadReq
         value, content_type = None, ""
     else:
         value = value_in(operation.value, operation.value_base64, value_bytes_max)
-        content_type = checks.content_type(operation.content_type or DEFAULT_CONTENT_TYPE)
+        content_type = validation.content_type(operation.content_type or DEFAULT_CONTENT_TYPE)
     level, needed, timeout_s = choice.level, choice.writes_needed, choice.timeout_s
     if operation.if_match is operation.create is operation.ttl is operation.fence is UNSET:  # as nearly always
         return WriteRequest(key, value, content_type, level, needed, timeout_s)
-    condition, fence = checks.condition(condition_in(operation), level), fence_in(operation, level)
+    condition, fence = validation.condition(condition_in(operation), level), fence_in(operation, level)
     ttl_ms = 0 if operation.ttl is UNSET else parse_ttl(operation.ttl)
     return WriteRequest(key, value, content_type, level, needed, timeout_s, condition, ttl_ms, fence)
 
@@ -179,7 +179,7 @@ def value_in(text: str | UnsetType, coded: str | UnsetType, value_bytes_max: int
         value = b64decode(coded, validate=True) if coded is not UNSET else text.encode() if text is not UNSET else b""
     except ValueError:
         raise bad("value_base64", "it is no base64 (RFC 4648, with padding)") from None
-    checks.value_size(len(value), value_bytes_max)
+    validation.value_size(len(value), value_bytes_max)
     return value
 
 

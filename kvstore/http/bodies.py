@@ -19,12 +19,12 @@ from aiohttp.web import BaseRequest
 from msgspec import Raw, Struct
 from multidict import CIMultiDictProxy, istr
 
-from kvstore import checks
+from kvstore.api import validation
+from kvstore.api.limits import BATCH_BYTES_MAX, DEFAULT_CONTENT_TYPE
 from kvstore.cluster.model.locks.vote import VALUE_BYTES_MAX, Proposal
 from kvstore.http.answers import CONTINUE, Problem, overloaded
 from kvstore.http.json_outline import outline_of
 from kvstore.http.parameters import duration_ms
-from kvstore.limits import BATCH_BYTES_MAX, DEFAULT_CONTENT_TYPE
 
 SMALL_BYTES = 64 << 10
 """No more than this costs hardly more than none."""
@@ -162,7 +162,7 @@ def _is_zero(parameter: str) -> bool:
 
 def stored_type(headers: Headers) -> str:
     """The Content-Type to keep with a value. Raises BadRequest."""
-    return checks.content_type(headers.get(hdrs.CONTENT_TYPE) or DEFAULT_CONTENT_TYPE)
+    return validation.content_type(headers.get(hdrs.CONTENT_TYPE) or DEFAULT_CONTENT_TYPE)
 
 
 def refuse_encoding(headers: Headers) -> None:
@@ -317,28 +317,33 @@ class _ProposalBody(Struct, forbid_unknown_fields=True):
 def parse_acquire(body: bytes) -> Asked:
     """Of `{"owner", "ttl", "wait", "permits"}`. Raises BadRequest."""
     said = decode_strictly(body, _AcquireBody)
-    owner = checks.owner("owner", said.owner)
-    return Asked(owner, checks.lease_ms(duration_ms("ttl", said.ttl)), _wait_s(said.wait), checks.permits(said.permits))
+    owner = validation.owner("owner", said.owner)
+    return Asked(
+        owner, validation.lease_ms(duration_ms("ttl", said.ttl)), _wait_s(said.wait), validation.permits(said.permits)
+    )
 
 
 def parse_campaign(body: bytes) -> Asked:
     """Of `{"candidate", "ttl", "wait"}`. Raises BadRequest."""
     said = decode_strictly(body, _CampaignBody)
     return Asked(
-        checks.owner("candidate", said.candidate), checks.lease_ms(duration_ms("ttl", said.ttl)), _wait_s(said.wait), 1
+        validation.owner("candidate", said.candidate),
+        validation.lease_ms(duration_ms("ttl", said.ttl)),
+        _wait_s(said.wait),
+        1,
     )
 
 
 def parse_token(body: bytes) -> str:
     """Of `{"token"}`. Raises BadRequest."""
-    return checks.token(decode_strictly(body, _TokenBody).token)
+    return validation.token(decode_strictly(body, _TokenBody).token)
 
 
 def parse_proposal(body: bytes) -> Proposal:
     """Of `{"candidate", "value"}`; the value stays as its writer wrote it. Raises BadRequest."""
     said = decode_strictly(body, _ProposalBody)
     decode_json(said.value, object)  # Raw was only skipped over: what no reader could read must not win
-    return checks.proposal(checks.owner("candidate", said.candidate), bytes(said.value))
+    return validation.proposal(validation.owner("candidate", said.candidate), bytes(said.value))
 
 
 def token_header(headers: Headers) -> str:
@@ -346,15 +351,15 @@ def token_header(headers: Headers) -> str:
     tokens = headers.getall(KV_LOCK_TOKEN, [])
     if len(tokens) != 1:
         why = "it stands there more than once" if tokens else "it is missing; it proves the holder"
-        raise checks.bad(KV_LOCK_TOKEN, why)
-    return checks.token(tokens[0], KV_LOCK_TOKEN)
+        raise validation.bad(KV_LOCK_TOKEN, why)
+    return validation.token(tokens[0], KV_LOCK_TOKEN)
 
 
 def new_token(headers: Headers) -> str:
     """That of a grant which is asked for: the client's own, or one by chance. Raises BadRequest."""
     tokens = headers.getall(KV_NEW_TOKEN, None) or [secrets.token_hex(TOKEN_BYTES)]
     if len(tokens) != 1 or not _NEW_TOKEN.fullmatch(tokens[0]):
-        raise checks.bad(KV_NEW_TOKEN, "give one, of 32 to 256 hexadecimal digits in lower case, drawn by chance")
+        raise validation.bad(KV_NEW_TOKEN, "give one, of 32 to 256 hexadecimal digits in lower case, drawn by chance")
     return tokens[0]
 
 
@@ -362,9 +367,9 @@ def waited_s(headers: Headers) -> float:
     """Return how long the client has waited for the lock in earlier requests. Raises BadRequest."""
     given = headers.getall(KV_WAITED, ["0s"])
     if len(given) != 1:
-        raise checks.bad(KV_WAITED, "send this header only once")
+        raise validation.bad(KV_WAITED, "send this header only once")
     return duration_ms(KV_WAITED, given[0]) / 1000
 
 
 def _wait_s(said: object) -> float:
-    return 0.0 if said == "0" else checks.wait_s(duration_ms("wait", said))
+    return 0.0 if said == "0" else validation.wait_s(duration_ms("wait", said))

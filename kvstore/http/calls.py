@@ -14,11 +14,11 @@ import msgspec
 from aiohttp import HttpVersion11, hdrs
 from multidict import CIMultiDict, CIMultiDictProxy
 
-from kvstore import shared_calls
+from kvstore.api import shared_calls
+from kvstore.api.paths import KEYS
+from kvstore.api.shared_calls import Call, CallResponse
 from kvstore.http.answers import NOSNIFF, Answer, Head, Problem, StraightHead
 from kvstore.http.dispatch import Visit
-from kvstore.paths import KEYS
-from kvstore.shared_calls import Call, CallResponse
 
 BODY_BYTES_MAX = 4 << 20
 LINGER_S = 0.01

@@ -10,8 +10,8 @@ from typing import TypeVar
 
 from msgspec import UNSET, Struct, UnsetType
 
-from kvstore.addresses import parse_address, parse_name
-from kvstore.checks import bad
+from kvstore.api.addresses import parse_address, parse_name
+from kvstore.api.validation import bad
 from kvstore.cluster.membership import steps
 from kvstore.cluster.rebalancing.outcomes import ChangeRefused, ChangeUnavailable, ChangeUnknown
 from kvstore.http.answers import Answer, Problem, json_answer

@@ -17,8 +17,8 @@ from functools import lru_cache
 from aiohttp import hdrs
 from multidict import CIMultiDictProxy, istr
 
-from kvstore import checks
-from kvstore.checks import bad
+from kvstore.api import validation
+from kvstore.api.validation import bad
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import ALWAYS, Condition, ConditionKind, Conflict, Fence, WriteOutcome
 from kvstore.errors import BadFence
@@ -103,7 +103,7 @@ def write_condition(headers: Headers, level: Level) -> tuple[Condition, Precondi
     if asked is None:
         return ALWAYS, None
     exact = asked.exact()
-    return (checks.condition(NEVER, level), asked) if exact is None else (checks.condition(exact, level), None)
+    return (validation.condition(NEVER, level), asked) if exact is None else (validation.condition(exact, level), None)
 
 
 def narrowed(asked: Preconditions, outcome: WriteOutcome) -> Condition | None:
@@ -150,7 +150,7 @@ def parse_fence(text: str, level: Level, *, is_read: bool) -> Fence:
     if parts is None:
         why = f"{text!a:.80} is no <lock>=<fence>, with the lock's name percent-encoded"
         raise BadFence(f"The fence can't be used: {why}. Nothing was {done}.")
-    return checks.fence(percent_decode(parts[1], "fence"), int(parts[2]), level, done)
+    return validation.fence(percent_decode(parts[1], "fence"), int(parts[2]), level, done)
 
 
 def turn_of(headers: Headers) -> int | None:

@@ -7,9 +7,9 @@ from functools import partial
 from importlib import resources
 from pathlib import PurePath
 
+from kvstore.api.paths import CONSOLE
 from kvstore.http.answers import NOSNIFF, Answer
 from kvstore.http.dispatch import Visit
-from kvstore.paths import CONSOLE
 
 TYPES = {".html": "text/html", ".css": "text/css", ".js": "text/javascript", ".svg": "image/svg+xml"}
 POLICY = (

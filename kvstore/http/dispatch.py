@@ -21,11 +21,12 @@ import structlog
 from aiohttp import web
 from multidict import CIMultiDictProxy, istr
 
-from kvstore import request_ids, sessions
 from kvstore.access.attempts import Attempts
 from kvstore.access.audit import AuditLog
 from kvstore.access.keyring import ANYBODY, NOBODY
 from kvstore.access.tokens import without_secrets
+from kvstore.api import request_ids, sessions
+from kvstore.api.paths import BATCH, KEYS, LISTING, TOKENS
 from kvstore.cluster.admission.controller import FEW, Admission
 from kvstore.cluster.locks.service import ClusterLocks
 from kvstore.cluster.runtime.byte_pool import Reservation
@@ -58,7 +59,6 @@ from kvstore.http.parameters import Choice, Parameters, timeout_named
 from kvstore.http.value_budget import ValueBudget, release_when_sent
 from kvstore.logs import escape_key
 from kvstore.metrics import VERSION, Metrics
-from kvstore.paths import BATCH, KEYS, LISTING, TOKENS
 from kvstore.settings import VALUE_BYTES_MAX_MAX
 from kvstore.tracing import story
 

@@ -14,8 +14,11 @@ from typing import Any
 from msgspec import Raw
 from msgspec.structs import replace
 
-from kvstore import checks
-from kvstore.checks import bad
+from kvstore.api import validation
+from kvstore.api.error_mapping import refusal_of_edit, rfc3339, verb_of
+from kvstore.api.idempotency.fingerprints import Fingerprints
+from kvstore.api.paths import value_members
+from kvstore.api.validation import bad
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.operations import Add, Append, Edit, Edited, Failed, Get, Set, Touch, fits_request_log
 from kvstore.cluster.model.requests import (
@@ -42,11 +45,8 @@ from kvstore.http.backend import outcome_of
 from kvstore.http.bodies import refuse_encoding, stored_type
 from kvstore.http.conditions import NEVER, Preconditions, fence_of, narrowed, turn_of, write_condition
 from kvstore.http.dispatch import Visit
-from kvstore.idempotency.fingerprints import Fingerprints
-from kvstore.paths import value_members
 from kvstore.storage.ballot import version_text
 from kvstore.storage.request_log import RequestId
-from kvstore.told import refusal_of_edit, rfc3339, verb_of
 
 Members = dict[str, Any]
 _OPERATIONS = {Set: b"set", Add: b"add", Append: b"append", Touch: b"touch"}
@@ -56,7 +56,7 @@ async def incr(visit: Visit) -> Answer:
     """POST."""
     if await visit.read(visit.service.value_bytes_max):
         raise bad("body", "an increment has none; write how much to add as ?by=5")
-    return await write(visit, checks.addition(visit.choice.by, visit.choice.min, visit.choice.max))
+    return await write(visit, validation.addition(visit.choice.by, visit.choice.min, visit.choice.max))
 
 
 async def append(visit: Visit) -> Answer:
@@ -102,7 +102,7 @@ async def write(visit: Visit, action: Set | Add | Append | Touch) -> Answer:
     request = _request_id_of(visit, action) if narrower is None else None
     fingerprints = None if request else verdicts.fingerprints_of_write(visit, key, edit, narrower)
     if not ((fingerprints or request) and isinstance(action, Set)):
-        checks.require_strong("change that depends on the value", choice.level, "written")
+        validation.require_strong("change that depends on the value", choice.level, "written")
     if narrower is not None and not visit.is_replay_only:
         condition = await _narrowed(visit, narrower)
     edit = replace(edit, condition=condition, turn=turn_of(headers) or 0, request=request)

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from aiohttp.web import BaseRequest
 
+from kvstore.api.paths import EVENT_STREAM, WATCH
 from kvstore.http.answers import NOSNIFF, Answer
 from kvstore.http.guard import shared_with_origin
-from kvstore.paths import EVENT_STREAM, WATCH
 
 STREAM_HEADERS = (
     f"Content-Type: {EVENT_STREAM}; charset=utf-8\r\nCache-Control: no-store\r\nX-Accel-Buffering: no\r\n{NOSNIFF}"

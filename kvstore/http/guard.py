@@ -18,7 +18,7 @@ from aiohttp.http_exceptions import BadHttpMessage, BadHttpMethod, BadStatusLine
 from aiohttp.web import BaseRequest
 from yarl import URL
 
-from kvstore.addresses import parse_host
+from kvstore.api.addresses import parse_host
 from kvstore.http.answers import Head, Problem
 
 REMEMBERED_MAX = 1_024

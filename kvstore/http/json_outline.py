@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import re
 
+from kvstore.api.limits import BATCH_BYTES_MAX, OPERATIONS_MAX
 from kvstore.http.answers import Problem
-from kvstore.limits import BATCH_BYTES_MAX, OPERATIONS_MAX
 
 UNCHECKED_BYTES_MAX = 256 << 10
 """A body up to this size is cheap to parse, whatever it contains."""

@@ -15,10 +15,10 @@ from typing import Any, TypeVar
 from aiohttp import hdrs, web
 from multidict import CIMultiDictProxy
 
-from kvstore import sessions, shared_calls
+from kvstore.api import sessions, shared_calls
+from kvstore.api.paths import CALLS, KEYS
 from kvstore.http.answers import StraightHead
 from kvstore.http.conditions import KV_FENCE
-from kvstore.paths import CALLS, KEYS
 from kvstore.tracing import story
 
 Key = TypeVar("Key")

@@ -9,6 +9,9 @@ import msgspec
 from msgspec.structs import replace
 
 from kvstore.access.rights import Right
+from kvstore.api.error_mapping import expires_in_s
+from kvstore.api.limits import DEFAULT_CONTENT_TYPE
+from kvstore.api.paths import value_members
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.operations import Set
 from kvstore.cluster.model.requests import (
@@ -55,12 +58,9 @@ from kvstore.http.conditions import (
 )
 from kvstore.http.dispatch import Service, Visit
 from kvstore.http.guard import shared_with_origin
-from kvstore.limits import DEFAULT_CONTENT_TYPE
-from kvstore.paths import value_members
 from kvstore.storage.ballot import unix_ms_of, version_text
 from kvstore.storage.engine import ScanEntry
 from kvstore.storage.record import Record
-from kvstore.told import expires_in_s
 
 _SANDBOX = "Content-Security-Policy: sandbox\r\n"
 """A stored page must not run scripts as this origin, should somebody open it in a browser."""

@@ -15,11 +15,12 @@ from typing import Any, cast
 from msgspec import Raw
 
 from kvstore.access.rights import Right
-from kvstore.checks import bad
+from kvstore.api.durations import duration_text
+from kvstore.api.error_mapping import lock_held, lock_lost, rfc3339
+from kvstore.api.validation import bad
 from kvstore.cluster.model.locks import outcomes
 from kvstore.cluster.model.locks.state import Wish, token_digest
 from kvstore.cluster.model.locks.vote import Decision, Voted
-from kvstore.durations import duration_text
 from kvstore.errors import KvstoreError
 from kvstore.http import bodies
 from kvstore.http.access import Page, page_within
@@ -27,7 +28,6 @@ from kvstore.http.answers import Answer, Problem, json_answer, problem_of
 from kvstore.http.connection import Connection, WaitingClient, waiting_client
 from kvstore.http.dispatch import Visit
 from kvstore.metrics import Metrics
-from kvstore.told import lock_held, lock_lost, rfc3339
 
 RENEW_UNKNOWN = "The lease may have been renewed. Renewing again is safe; until that succeeds, count the old one."
 RELEASE_UNKNOWN = (

@@ -12,12 +12,12 @@ from urllib.parse import unquote_to_bytes
 import msgspec
 from msgspec.structs import replace
 
-from kvstore import checks
-from kvstore.checks import bad
+from kvstore.api import validation
+from kvstore.api.limits import LIST_LIMIT_MAX
+from kvstore.api.validation import bad
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.protocol.messages import KEY_BYTES_MAX
 from kvstore.errors import BadRequest
-from kvstore.limits import LIST_LIMIT_MAX
 from kvstore.storage.ballot import parse_version
 
 # -- keys and names ----------------------------------------------------------------------------------------------------
@@ -32,12 +32,12 @@ def decode_key(raw: str) -> bytes:
         key = raw.encode()
         if 0 < len(key) <= KEY_BYTES_MAX:
             return key
-    return checks.key(percent_decode(raw, "key", "bad-key"))
+    return validation.key(percent_decode(raw, "key", "bad-key"))
 
 
 def decode_name(raw: str) -> str:
     """The lock, vote or election that the rest of a request's path names. Raises BadRequest."""
-    return checks.lock_name(percent_decode(raw, "name", "bad-key"))
+    return validation.lock_name(percent_decode(raw, "name", "bad-key"))
 
 
 def percent_decode(raw: str, name: str, code: str = "bad-parameter") -> bytes:
@@ -158,7 +158,7 @@ class Parameters:
         """The level that a refused request asked for; empty where that can't be made out."""
         try:
             fields = _split(query)
-            return checks.level(fields["consistency"]) if "consistency" in fields else self._default_level
+            return validation.level(fields["consistency"]) if "consistency" in fields else self._default_level
         except BadRequest:
             return ""
 
@@ -174,7 +174,7 @@ class Parameters:
             del fields["ttl"]
         values = {name: _PARSERS[name](text) for name, text in fields.items()}
         level = values.pop("consistency", self._default_level)
-        reads, writes = (checks.replicas(name, values.pop(name, None), level, n) for name in ("r", "w"))
+        reads, writes = (validation.replicas(name, values.pop(name, None), level, n) for name in ("r", "w"))
         renamed = {_FIELDS.get(name, name.replace("-", "_")): value for name, value in values.items()}
         return Choice(level, reads, writes, **self._defaults | renamed)
 
@@ -225,7 +225,7 @@ def _split(query: str) -> dict[str, str]:
             raise bad(_shown(name), "it stands there more than once")
         code = "bad-key" if name == "key" else "bad-parameter"
         coded = percent_decode(text.replace("+", " "), _shown(name), code)
-        fields[name] = checks.text(_shown(name), coded, KEY_BYTES_MAX, bytes_min=0, code=code).decode()
+        fields[name] = validation.text(_shown(name), coded, KEY_BYTES_MAX, bytes_min=0, code=code).decode()
     return fields
 
 
@@ -235,7 +235,7 @@ def _shown(name: str) -> str:
 
 def parse_timeout(text: str) -> float:
     """`250ms`, `2s` or `1m` in seconds. Raises BadRequest."""
-    return checks.time_ms("timeout", duration_ms("timeout", text, UNITS_MS), 0.001, TIMEOUT_S_MAX) / 1000
+    return validation.time_ms("timeout", duration_ms("timeout", text, UNITS_MS), 0.001, TIMEOUT_S_MAX) / 1000
 
 
 def timeout_named(query: str) -> float:
@@ -249,7 +249,7 @@ def timeout_named(query: str) -> float:
 
 def parse_ttl(text: str, *, may_be_never: bool = False) -> int:
     """`250ms`, `30s`, `5m`, `1h` or `7d` in milliseconds. Raises BadRequest."""
-    return 0 if may_be_never and text == NEVER else checks.ttl_ms(duration_ms("ttl", text))
+    return 0 if may_be_never and text == NEVER else validation.ttl_ms(duration_ms("ttl", text))
 
 
 def _whole(name: str, text: str) -> int:
@@ -288,14 +288,14 @@ def _switch(name: str, text: str) -> bool:
 
 
 _PARSERS: dict[str, Callable[[str], Any]] = {
-    "consistency": checks.level,
+    "consistency": validation.level,
     "r": _count,
     "w": _count,
     "timeout": parse_timeout,
     "ttl": parse_ttl,
     "prefix": str,
     "after": str,
-    "limit": lambda text: checks.limit(_whole("limit", text)),
+    "limit": lambda text: validation.limit(_whole("limit", text)),
     **{
         name: partial(_switch, name)
         for name in ("values", "versions", "different", "details", "keep-ttl", "all", "saved", "heartbeat")
@@ -304,6 +304,6 @@ _PARSERS: dict[str, Callable[[str], Any]] = {
     **{name: partial(_version, name) for name in ("at-least", "newer-than")},
     "idempotency": _idempotency,
     "partition": partial(_whole, "partition"),
-    "key": lambda text: checks.key(text.encode()),
+    "key": lambda text: validation.key(text.encode()),
 }
 """By name, of texts that are decoded."""

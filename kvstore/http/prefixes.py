@@ -9,7 +9,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 
-from kvstore.checks import bad
+from kvstore.api.limits import LIST_LIMIT_MAX
+from kvstore.api.validation import bad
 from kvstore.cluster.runtime.byte_pool import in_chunks
 from kvstore.errors import Outcome
 from kvstore.http.answers import Answer, Problem, json_answer, receipt_of_batch
@@ -17,7 +18,6 @@ from kvstore.http.batch import WrittenOperation, reserved_run
 from kvstore.http.conditions import refuse_conditions
 from kvstore.http.dispatch import Visit
 from kvstore.http.kv import readable_page
-from kvstore.limits import LIST_LIMIT_MAX
 
 TIME_SHARE = 0.5
 DELETED_BYTES_MAX = 64 << 20

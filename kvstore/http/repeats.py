@@ -18,8 +18,11 @@ from typing import Any
 from msgspec import Struct, msgpack
 from msgspec.structs import replace
 
-from kvstore import request_ids
-from kvstore.checks import bad
+from kvstore.api import request_ids
+from kvstore.api.idempotency import legacy
+from kvstore.api.idempotency.fingerprints import Fingerprints, Match, of_http_request
+from kvstore.api.paths import BATCH, GETSET, LISTING, RANDOM_KEY
+from kvstore.api.validation import bad
 from kvstore.cluster.model import requests
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.protocol.disk_full import REGISTER
@@ -32,9 +35,6 @@ from kvstore.http.backend import MemberState, outcome_of
 from kvstore.http.conditions import IDEMPOTENCY_KEY, IF_ABSENT
 from kvstore.http.dispatch import Visit
 from kvstore.http.replays import Serve, read_record
-from kvstore.idempotency import legacy
-from kvstore.idempotency.fingerprints import Fingerprints, Match, of_http_request
-from kvstore.paths import BATCH, GETSET, LISTING, RANDOM_KEY
 from kvstore.storage.request_log import RequestId
 
 ASK_AGAIN = "It may be applied, now or later: send the same again, with the same Idempotency-Key, to find out."

@@ -7,14 +7,14 @@ from hashlib import sha256
 from typing import Any
 
 from kvstore.access.rights import Right
+from kvstore.api.error_mapping import rfc3339
+from kvstore.api.paths import value_members
 from kvstore.cluster.coordination.reading.replica_inspector import Compared, Copies, Copy
 from kvstore.http.access import Page, page_within
 from kvstore.http.answers import Answer, Problem, json_answer
 from kvstore.http.dispatch import Visit
-from kvstore.paths import value_members
 from kvstore.storage.ballot import version_text
 from kvstore.storage.record import is_intent
-from kvstore.told import rfc3339
 
 SHOWN_BYTES_MAX = 64 * 1024
 """Of each replica's value: more than people read. Its digest is of all of it."""

@@ -5,25 +5,8 @@ from __future__ import annotations
 from functools import partial
 
 from kvstore.access.rights import Right
-from kvstore.http import changes, console, edits, locks, node_pages, prefixes, replicas, snapshots, tokens
-from kvstore.http.access import For, Need
-from kvstore.http.answers import Answer
-from kvstore.http.batch import post_batch
-from kvstore.http.bodies import VOTE_BODY_BYTES_MAX, Headers, refuse_encoding, require_acceptable, require_json
-from kvstore.http.calls import begin_calls, post_calls
-from kvstore.http.conditions import refuse_fence
-from kvstore.http.dispatch import Check, Route, Routes, Service, Visit
-from kvstore.http.kv import KeyValue, list_keys
-from kvstore.http.locks import Serve, counted
-from kvstore.http.overload import NODE, VITAL
-from kvstore.http.parameters import Parameters, decode_key, decode_name
-from kvstore.http.reference import Reference
-from kvstore.http.repeats import remembered
-from kvstore.http.replays import replaying
-from kvstore.http.txn import post_txn
-from kvstore.http.watch import Streams
-from kvstore.limits import BATCH_BODY_BYTES_MAX
-from kvstore.paths import (
+from kvstore.api.limits import BATCH_BODY_BYTES_MAX
+from kvstore.api.paths import (
     ABORT,
     ACCEPT_PARTIAL,
     APPEND,
@@ -53,6 +36,23 @@ from kvstore.paths import (
     WATCH,
     WHOAMI,
 )
+from kvstore.http import changes, console, edits, locks, node_pages, prefixes, replicas, snapshots, tokens
+from kvstore.http.access import For, Need
+from kvstore.http.answers import Answer
+from kvstore.http.batch import post_batch
+from kvstore.http.bodies import VOTE_BODY_BYTES_MAX, Headers, refuse_encoding, require_acceptable, require_json
+from kvstore.http.calls import begin_calls, post_calls
+from kvstore.http.conditions import refuse_fence
+from kvstore.http.dispatch import Check, Route, Routes, Service, Visit
+from kvstore.http.kv import KeyValue, list_keys
+from kvstore.http.locks import Serve, counted
+from kvstore.http.overload import NODE, VITAL
+from kvstore.http.parameters import Parameters, decode_key, decode_name
+from kvstore.http.reference import Reference
+from kvstore.http.repeats import remembered
+from kvstore.http.replays import replaying
+from kvstore.http.txn import post_txn
+from kvstore.http.watch import Streams
 
 OF_KEYS = (KEYS, INCR, APPEND, TOUCH, GETSET)
 READ, WRITE, LOCK = (Need(right, For.NAME) for right in (Right.READ, Right.WRITE, Right.LOCK))

@@ -1,12 +1,12 @@
-"""KV-Session: a request bears its session, and its answer the same with what it has added. See kvstore/sessions.py."""
+"""KV-Session: a request bears its session, and its answer the same with what it has added. See kvstore/api/sessions.py."""
 
 from __future__ import annotations
 
 from msgspec.structs import replace
 
-from kvstore.checks import bad
+from kvstore.api.sessions import HEADER, Versions
+from kvstore.api.validation import bad
 from kvstore.http.dispatch import Visit
-from kvstore.sessions import HEADER, Versions
 
 
 def join(visit: Visit, key: bytes | None = None) -> None:

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import msgspec
 import structlog
 
+from kvstore.api.paths import COUNT, ELECTIONS, KEYS, LISTING, LOCKS, VOTES
 from kvstore.cluster.link.span_recorder import FORWARD, Keys
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.locks.state import lock_key
@@ -29,7 +30,6 @@ from kvstore.errors import KvstoreError
 from kvstore.http.answers import PAGE, Answer
 from kvstore.http.conditions import fence_of
 from kvstore.http.dispatch import Client, Visit, shown_path
-from kvstore.paths import COUNT, ELECTIONS, KEYS, LISTING, LOCKS, VOTES
 from kvstore.tracing.story import HEADER, Story, in_words
 
 if TYPE_CHECKING:

@@ -8,10 +8,11 @@ from typing import Annotated
 
 from msgspec import Meta, MsgspecError, Struct
 
-from kvstore import checks
 from kvstore.access import tokens
 from kvstore.access.rights import Right
-from kvstore.backup.pages import Page
+from kvstore.api import validation
+from kvstore.api.limits import BATCH_BYTES_MAX
+from kvstore.api.snapshot_pages import Page
 from kvstore.cluster.model.locks.register import NotChanged, RegisterError
 from kvstore.cluster.protocol.disk_full import REGISTER, TOKENS_KEY
 from kvstore.cluster.protocol.intents import DECISIONS, decision_of
@@ -23,7 +24,6 @@ from kvstore.cluster.snapshots.service import Gone
 from kvstore.http.answers import Answer, Problem, json_answer
 from kvstore.http.bodies import decode_json, decode_strictly
 from kvstore.http.dispatch import Visit
-from kvstore.limits import BATCH_BYTES_MAX
 from kvstore.storage.record import Record
 
 PLACE_BYTES_MAX = 4 * KEY_BYTES_MAX
@@ -130,18 +130,18 @@ def _meaning_of_refusal(part: Part) -> str:
 def _check(part: Part, value_bytes_max: int) -> list[tokens.Token]:
     """Raises KvstoreError for what no application could have written here; the tokens in it."""
     if part.is_last and part.entries:  # it may be refused at its very end, which must mean that nothing was written
-        raise checks.bad("entries", "the last part has none; send them in one before it")
+        raise validation.bad("entries", "the last part has none; send them in one before it")
     largest = max([part.value_bytes, *(len(one.value or b"") for one in part.entries if one.is_value)])
     if largest > value_bytes_max:
         detail = f"The backup has a value of {largest:,} bytes: raise --value-bytes-max. {_meaning_of_refusal(part)}."
         raise Problem("too-large", detail, limit=value_bytes_max)
     for entry in part.entries:
-        checks.key(entry.key.removeprefix(REGISTER))
+        validation.key(entry.key.removeprefix(REGISTER))
         for name in entry.fences or ():
-            checks.lock_name(name.encode())
+            validation.lock_name(name.encode())
     for kind in {one.content_type for one in part.entries if one.content_type or one.is_value}:
-        checks.content_type(kind)
+        validation.content_type(kind)
     try:
         return tokens.decode(next((one.value for one in part.entries if one.key == TOKENS_KEY), None))
     except MsgspecError as error:
-        raise checks.bad("entries", f"the table of tokens is none: {error}") from None
+        raise validation.bad("entries", f"the table of tokens is none: {error}") from None

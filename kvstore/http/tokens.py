@@ -13,15 +13,15 @@ from kvstore.access import tokens
 from kvstore.access.keyring import Caller
 from kvstore.access.rights import Grant, Right
 from kvstore.access.tokens import Token
-from kvstore.checks import bad
+from kvstore.api.error_mapping import rfc3339
+from kvstore.api.limits import TTL_S_MAX
+from kvstore.api.validation import bad
 from kvstore.cluster.model.locks.register import Register, RegisterError
 from kvstore.cluster.protocol.disk_full import TOKENS_KEY
 from kvstore.http.answers import Answer, Failure, Problem, json_answer, problem_of
 from kvstore.http.bodies import decode_strictly
 from kvstore.http.dispatch import Visit
 from kvstore.http.parameters import duration_ms
-from kvstore.limits import TTL_S_MAX
-from kvstore.told import rfc3339
 
 BODY_BYTES_MAX = 16_384
 GRANTS_MAX = 32

@@ -6,9 +6,11 @@ from typing import Literal
 
 from msgspec import UNSET, Struct, UnsetType
 
-from kvstore import checks
 from kvstore.access.rights import Right
-from kvstore.checks import bad
+from kvstore.api import validation
+from kvstore.api.limits import BATCH_BODY_BYTES_MAX, DEFAULT_CONTENT_TYPE
+from kvstore.api.size_limits import bytes_sent, check_sent
+from kvstore.api.validation import bad
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.operations import Add, Append, Edit, Get, Set, Touch
 from kvstore.cluster.model.requests import ALWAYS
@@ -21,8 +23,6 @@ from kvstore.http.conditions import IF_ABSENT, IF_EXISTS, parse_if_match, refuse
 from kvstore.http.dispatch import Visit
 from kvstore.http.edits import Members, header_lines, members_of, transact
 from kvstore.http.parameters import parse_ttl
-from kvstore.limits import BATCH_BODY_BYTES_MAX, DEFAULT_CONTENT_TYPE
-from kvstore.size_limits import bytes_sent, check_sent
 
 _VALUE = ("value", "value_base64", "content_type", "ttl")
 _FIELDS = {
@@ -84,9 +84,9 @@ class _Operation(WrittenOperation):
                 return Touch()
             case "incr":
                 least, most = (None if limit is UNSET else limit for limit in (self.min, self.max))
-                return checks.addition(1 if self.by is UNSET else self.by, least, most)
+                return validation.addition(1 if self.by is UNSET else self.by, least, most)
         value = value_in(self.value, self.value_base64, value_bytes_max)
-        content_type = checks.content_type(self.content_type or DEFAULT_CONTENT_TYPE)
+        content_type = validation.content_type(self.content_type or DEFAULT_CONTENT_TYPE)
         if self.op == "append":
             return Append(value, content_type, value_bytes_max)
         return Set(value, content_type, self.keep_ttl is True, tells_old=self.op == "getset")
@@ -99,7 +99,7 @@ class _Body(Struct, forbid_unknown_fields=True):
 
 async def post_txn(visit: Visit) -> Answer:
     """POST."""
-    checks.require_strong("transaction", visit.choice.level, "written")
+    validation.require_strong("transaction", visit.choice.level, "written")
     refuse_conditions(visit.head.headers)
     edits, places = _parse(visit, await visit.read(BATCH_BODY_BYTES_MAX))
     results, ended = await transact(visit, edits, verdicts.fingerprints_of_transaction(visit, edits), places)
@@ -111,11 +111,11 @@ def _parse(visit: Visit, body: bytes) -> tuple[list[tuple[bytes, Edit]], list[Me
     """Return the checked edits and the position of each. Nothing keeps the parsed body, which has the values again."""
     said = decode_strictly(body, _Body)
     written: list[_Comparison | _Operation] = [*said.compare, *said.operations]
-    checks.operations(len(written))
+    validation.operations(len(written))
     places: list[Members] = [{"compare": place, "key": one.key} for place, one in enumerate(said.compare)]
     places += [{"operation": place, "key": one.key} for place, one in enumerate(said.operations)]
     edits = [_edit(visit, one, place) for one, place in zip(written, places, strict=True)]
-    checks.transaction(edits)
+    validation.transaction(edits)
     check_sent(bytes_sent(edit for _, edit in edits))
     visit.deeds = [{"method": one.op.upper(), "right": _rights(one.op)[0], "key": one.key} for one in written]
     if (access := visit.service.access) is not None:
@@ -127,7 +127,7 @@ def _parse(visit: Visit, body: bytes) -> tuple[list[tuple[bytes, Edit]], list[Me
 
 def _edit(visit: Visit, written: _Comparison | _Operation, place: Members) -> tuple[bytes, Edit]:
     try:
-        return checks.key(written.key.encode()), written.edit(visit.value_bytes_max)
+        return validation.key(written.key.encode()), written.edit(visit.value_bytes_max)
     except KvstoreError as refusal:
         raise Problem(refusal.code, refusal.detail, **refusal.fields, **place) from None
 

@@ -16,7 +16,8 @@ from collections.abc import Collection, Iterable, Sequence
 from time import monotonic
 from typing import TYPE_CHECKING, cast
 
-from kvstore import limits
+from kvstore.api import limits
+from kvstore.api.size_limits import bytes_sent, check_transaction
 from kvstore.cluster.coordination.reading.sizes import Entries
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.operations import Edit, Failed, Get
@@ -25,7 +26,6 @@ from kvstore.cluster.runtime.byte_pool import BytePool, Reservation
 from kvstore.cluster.transactions.outcomes import Once
 from kvstore.http.answers import Problem, overloaded
 from kvstore.http.backend import Backend, outcome_of
-from kvstore.size_limits import bytes_sent, check_transaction
 from kvstore.storage.record import is_intent
 
 if TYPE_CHECKING:

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from functools import partial
 
+from kvstore.api.idempotency import legacy
+from kvstore.api.idempotency.fingerprints import Fingerprints, Match, cannot_compare, of_edits
 from kvstore.cluster.model.operations import Edit
 from kvstore.cluster.protocol.intents import Applied, decision_of
 from kvstore.cluster.transactions.outcomes import Ended, NameReused
@@ -13,8 +15,6 @@ from kvstore.http.answers import Problem, reused
 from kvstore.http.conditions import Preconditions
 from kvstore.http.dispatch import Visit
 from kvstore.http.replays import NoRecord, read_record
-from kvstore.idempotency import legacy
-from kvstore.idempotency.fingerprints import Fingerprints, Match, cannot_compare, of_edits
 
 Edits = Sequence[tuple[bytes, Edit]]
 

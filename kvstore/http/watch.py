@@ -14,6 +14,7 @@ import msgspec
 from aiohttp import HttpVersion11
 
 from kvstore.access.rights import Right
+from kvstore.api.paths import value_members
 from kvstore.cluster.watching.events import Blind, Event
 from kvstore.cluster.watching.service import Watch
 from kvstore.http.answers import Answer, Problem, overloaded
@@ -21,7 +22,6 @@ from kvstore.http.connection import Connection, waiting_client
 from kvstore.http.dispatch import Visit
 from kvstore.http.event_source import STREAM_HEADERS
 from kvstore.http.guard import shared_with_origin
-from kvstore.paths import value_members
 from kvstore.storage.ballot import version_text
 
 WATCHERS_MAX = 20_000

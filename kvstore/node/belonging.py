@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Mapping
 import structlog
 from msgspec import structs
 
-from kvstore.addresses import Address
+from kvstore.api.addresses import Address
 from kvstore.cluster.membership.membership import Addresses, contradiction, founded, is_complete, misplaced
 from kvstore.cluster.membership.peer_history import PEERS, only_folders
 from kvstore.cluster.membership.topology import Topology, decode_topology, encode_topology

@@ -10,14 +10,14 @@ import aiohttp
 import structlog
 from aiohttp.abc import AbstractResolver, ResolveResult
 
-from kvstore.addresses import Address, parse_address
+from kvstore.api.addresses import Address, parse_address
+from kvstore.api.paths import CLUSTER
 from kvstore.cluster.link.discovery import KNOCK_S, knock
 from kvstore.cluster.link.handshake import Identity
 from kvstore.cluster.link.resolver import resolve
 from kvstore.cluster.link.tls import Tls
 from kvstore.cluster.membership.topology import Topology
 from kvstore.config import NodeConfig
-from kvstore.paths import CLUSTER
 
 CALL_EVERY_S = 0.3
 log = structlog.get_logger()

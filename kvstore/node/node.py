@@ -19,6 +19,7 @@ from typing import Any
 
 import structlog
 
+from kvstore.api.stats_report import Report
 from kvstore.cluster.coordination.reading.replica_inspector import Copies
 from kvstore.cluster.coordination.reading.sizes import Entries
 from kvstore.cluster.link.connections import FOUNDER_RETRY_S_MAX
@@ -62,7 +63,6 @@ from kvstore.node.prerequisites import ListenAddresses, wait_for_prerequisites
 from kvstore.node.standing import Standing
 from kvstore.node.timed_engine import TimedEngine
 from kvstore.node.view import NodeView
-from kvstore.stats.report import Report
 from kvstore.stats.survey import survey
 from kvstore.stats.vitals import Vitals
 from kvstore.storage import engine

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import secrets
 
-from kvstore.addresses import Address
+from kvstore.api.addresses import Address
 from kvstore.cluster.link.handshake import PROTOCOL_VERSION, Identity
 from kvstore.cluster.link.tls import Tls
 from kvstore.cluster.membership.membership import FORMING, Membership

@@ -19,10 +19,10 @@ from collections.abc import Mapping
 from typing import NamedTuple
 from urllib.parse import unquote, unquote_to_bytes
 
+from kvstore.api.paths import APPEND, ELECTIONS, GETSET, INCR, KEYS, LOCKS, TOUCH, VOTES
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.locks.state import lock_key
 from kvstore.cluster.model.locks.vote import vote_key
-from kvstore.paths import APPEND, ELECTIONS, GETSET, INCR, KEYS, LOCKS, TOUCH, VOTES
 
 _READS = frozenset({"GET", "HEAD"})
 _REGISTERS = ((LOCKS, lock_key), (VOTES, vote_key), (ELECTIONS, lock_key))

@@ -5,12 +5,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 
+from kvstore.api.stats_report import MemberStats, Report, State
 from kvstore.cluster.coordination.driver import Context
 from kvstore.cluster.link.transport import ask
 from kvstore.cluster.membership.topology import Member
 from kvstore.cluster.protocol.messages import INSPECTING_PROTOCOL, Lost
 from kvstore.cluster.protocol.stats_messages import AskStats, Figures, Stats
-from kvstore.stats.report import MemberStats, Report, State
 from kvstore.stats.verdict import judge
 
 ANSWER_S = 1.5

@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from statistics import median_low
 
+from kvstore.api.stats_report import Cause, MemberStats, Slow
 from kvstore.cluster.protocol.stats_messages import Figures, Times
-from kvstore.stats.report import Cause, MemberStats, Slow
 from kvstore.stats.windows import NOW_S
 
 FACTOR = 3

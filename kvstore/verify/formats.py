@@ -14,9 +14,9 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+from kvstore.api.text_files import read_text
+from kvstore.api.text_values import seconds
 from kvstore.cluster.model.consistency import Level
-from kvstore.settings.files import read_text
-from kvstore.settings.values import seconds
 from kvstore.verify.checkers.sessions import MONOTONIC_READS, READ_YOUR_WRITES
 from kvstore.verify.history import INVOKE, Collector, History, HistoryError, Kind, Outcome
 

@@ -16,15 +16,15 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Protocol
 
-from kvstore.addresses import kind_of, without_user
+from kvstore.api.addresses import kind_of, without_user
 from kvstore.client.asynchronous import AsyncClient
 from kvstore.client.credentials import NOBODY, Credentials
 from kvstore.client.over_http.nodes import Nodes
 from kvstore.client.over_http.store import HttpStore
 from kvstore.client.stores import store_at
-from kvstore.client.values import Delete
 from kvstore.errors import KvstoreError
 from kvstore.local_cluster import ClusterFailed
+from kvstore.values import Delete
 from kvstore.verify.faults.cluster import FaultyCluster, SmallDisk
 from kvstore.verify.faults.fault import Fault
 from kvstore.verify.faults.nodes import DiskFull

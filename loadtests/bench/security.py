@@ -23,9 +23,9 @@ from rich import box
 from rich.console import Console
 from rich.table import Table
 
+from kvstore.api.paths import TOKENS
 from kvstore.client.credentials import Credentials
 from kvstore.local_cluster import HOST
-from kvstore.paths import TOKENS
 from kvstore.tls.authority import Authority
 from loadtests.bench import scripts
 from loadtests.bench.load import Script, Tally, patient

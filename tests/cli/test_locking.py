@@ -20,7 +20,7 @@ from kvstore.cli.locking.command_process import CannotStart, descendants, refuse
 from kvstore.cli.locking.commands import parsed, release_command
 from kvstore.cli.locking.run import OWNER_BYTES_MAX, default_owner, environment_of, grace_s_of, held, token_of
 from kvstore.cli.opening import with_store
-from kvstore.client.values import Fence
+from kvstore.values import Fence
 
 DEFAULT, ENVIRONMENT, LINE = ParameterSource.DEFAULT, ParameterSource.ENVIRONMENT, ParameterSource.COMMANDLINE
 NODES = ("http://a", "http://b")

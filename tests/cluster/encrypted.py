@@ -11,7 +11,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from kvstore.addresses import parse_address
+from kvstore.api.addresses import parse_address
 from kvstore.tls.authority import Authority, Issued
 from tests.cluster.harness import ClusterHarness, wait_until
 from tests.cluster.links import Links

@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from types import TracebackType
 from typing import Any
 
-from kvstore.addresses import parse_address
+from kvstore.api.addresses import parse_address
 from kvstore.verify.faults import links as proxies
 from tests.cluster.harness import ClusterHarness
 from tests.cluster.ports import BLOCK

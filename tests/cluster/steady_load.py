@@ -12,8 +12,8 @@ from functools import partial
 from itertools import count
 
 import kvstore
-from kvstore.client.values import Consistency
 from kvstore.http.server import NOTICE_S
+from kvstore.values import Consistency
 from tests.cluster.client import Client, NoAnswer
 from tests.cluster.harness import ClusterHarness, wait_until
 

@@ -39,9 +39,7 @@ def back_again(cluster: ClusterHarness, clients: dict[str, Client], name: str) -
 
 
 @pytest.mark.parametrize("level", ["strong", "weak", "eventual"])
-def test_what_was_written_is_read_at_every_level(
-    client: kvstore.Client, level: kvstore.client.values.Consistency
-) -> None:
+def test_what_was_written_is_read_at_every_level(client: kvstore.Client, level: kvstore.values.Consistency) -> None:
     key, value = f"levels/{level}/ä b", bytes(range(256))
     written = client.put(key, value, consistency=level, w="all", content_type="x/y", ttl=60)
     found = client.get(key, consistency=level, r="all")

@@ -14,7 +14,7 @@ from aiohttp.test_utils import RawTestServer
 from yarl import URL
 
 import kvstore
-from kvstore.sessions import KEYS_MAX
+from kvstore.api.sessions import KEYS_MAX
 from tests.cluster.harness import ClusterHarness, wait_until
 from tests.cluster.links import Links
 

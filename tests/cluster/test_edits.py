@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from kvstore import sessions
+from kvstore.api import sessions
 from tests.cluster.client import CREATE, Answer, Client, if_match
 from tests.cluster.harness import ClusterHarness, wait_until
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 import kvstore
-from kvstore import request_ids
+from kvstore.api import request_ids
 from tests.cluster.client import CREATE, Answer, Client
 from tests.cluster.harness import ClusterHarness, wait_until
 

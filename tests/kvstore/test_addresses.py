@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvstore.addresses import parse_endpoints
+from kvstore.api.addresses import parse_endpoints
 
 UNDERSTOOD = {
     "127.0.0.1:7001": ["http://127.0.0.1:7001"],

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.addresses import parse_address, parse_members
+from kvstore.api.addresses import parse_address, parse_members
 from kvstore.cluster.membership.peer_history import PEERS, PeerMemory
 from kvstore.cluster.membership.topology import Member, encode_topology, form
 from kvstore.cluster.recovery.startup_check import PLACE, RECOVERY

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvstore.addresses import parse_address, parse_members, parse_name
+from kvstore.api.addresses import parse_address, parse_members, parse_name
 from kvstore.cluster.model.consistency import Level
 from kvstore.config import (
     Address,

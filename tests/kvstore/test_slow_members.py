@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from kvstore.api.stats_report import MemberStats
 from kvstore.cluster.protocol.stats_messages import Figures, Times, Traffic
-from kvstore.stats.report import MemberStats
 from kvstore.stats.verdict import judge
 
 

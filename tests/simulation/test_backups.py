@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvstore.backup.pages import Settling
+from kvstore.api.snapshot_pages import Settling
 from kvstore.cluster.protocol.intents import intent_of
 from kvstore.cluster.protocol.snapshot_entries import Entry
 from kvstore.cluster.snapshots.preimages import Cut

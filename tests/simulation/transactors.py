@@ -9,7 +9,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from kvstore.backup.pages import Settling
+from kvstore.api.snapshot_pages import Settling
 from kvstore.cluster.model.consistency import Level, majority
 from kvstore.cluster.model.operations import Add, Append, Edit, Edited, Failed, Get, Set
 from kvstore.cluster.model.requests import (

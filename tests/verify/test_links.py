@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from kvstore.addresses import Address
+from kvstore.api.addresses import Address
 from kvstore.cluster.link.frames import Requests, decode_requests, encode
 from kvstore.cluster.link.handshake import Hello, Identity, encode_greeting
 from kvstore.cluster.model.changes import Settle

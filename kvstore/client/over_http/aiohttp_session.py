@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING
 import aiohttp
 from yarl import URL
 
+from kvstore.api.shared_calls import Call
 from kvstore.client.credentials import Credentials
 from kvstore.client.over_http.connections import (
     CLOSED_AT_ONCE,
@@ -31,7 +32,6 @@ from kvstore.client.over_http.connections import (
 )
 from kvstore.client.tls_faults import tls_fault
 from kvstore.errors import NoNodeReachable
-from kvstore.shared_calls import Call
 
 if TYPE_CHECKING:
     from aiohttp.client_reqrep import ClientRequest

@@ -13,24 +13,11 @@ from typing import Any, TypeVar
 import msgspec
 
 from kvstore import errors
+from kvstore.api.durations import seconds_of
 from kvstore.client.over_http.connections import NodeAnswer, hints
-from kvstore.client.values import (
-    Decision,
-    Get,
-    GetSet,
-    Incr,
-    LockInfo,
-    Operation,
-    Page,
-    Receipt,
-    Step,
-    Touch,
-    Value,
-    Written,
-)
 from kvstore.cluster.runtime.clock import SystemClock
-from kvstore.durations import seconds_of
 from kvstore.errors import KIND_OF_CODE, KvstoreError, NotApplied, OutcomeUnknown, ReadFailed
+from kvstore.values import Decision, Get, GetSet, Incr, LockInfo, Operation, Page, Receipt, Step, Touch, Value, Written
 
 Result = TypeVar("Result")
 Reader = Callable[[NodeAnswer], Result]

@@ -18,7 +18,9 @@ import logging
 import secrets
 from collections.abc import Sequence
 
-from kvstore import request_ids
+from kvstore.api import request_ids
+from kvstore.api.paths import APPEND, BATCH, COUNT, GETSET, INCR, KEYS, LISTING, LOCKS, TOUCH, TXN
+from kvstore.api.shared_calls import Call
 from kvstore.client.over_http.answers import error_of_fields, fields_of
 from kvstore.client.over_http.blocking import BlockingExchange
 from kvstore.client.over_http.calls import build_call
@@ -30,8 +32,6 @@ from kvstore.client.over_http.request_ids import Issued
 from kvstore.client.over_http.retry_policy import LEFT_S_MIN, RetryPolicy, refuses_key
 from kvstore.client.over_http.signs_of_life import QUIET_S
 from kvstore.errors import KvstoreError, LockHeld, NoNodeReachable, NotApplied, OutcomeUnknown, ReadTimedOut
-from kvstore.paths import APPEND, BATCH, COUNT, GETSET, INCR, KEYS, LISTING, LOCKS, TOUCH, TXN
-from kvstore.shared_calls import Call
 
 IN_LINE_S = 1.0
 """If a wait for a lock breaks off sooner than this, it does not prove that a node had queued it."""

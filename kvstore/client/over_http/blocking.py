@@ -13,13 +13,13 @@ import ssl
 import time
 from urllib.parse import urlsplit
 
+from kvstore.api.shared_calls import Call
 from kvstore.client.over_http import connections
 from kvstore.client.over_http.connections import KEPT_S, Connections, NodeAnswer
 from kvstore.client.over_http.pipeline import SLOW_S, Pending, Pipeline, Result, request_bytes
 from kvstore.client.over_http.response_parser import ResponseParser
 from kvstore.client.tls_faults import tls_fault
 from kvstore.errors import NoNodeReachable
-from kvstore.shared_calls import Call
 
 CONNECT_S = 0.1
 """The timeout of the TCP handshake, and of the TLS handshake. A slower node is left to the event loop."""

@@ -5,14 +5,14 @@ from __future__ import annotations
 from functools import lru_cache
 from urllib.parse import quote, urlencode
 
-from kvstore import request_ids
+from kvstore.api import request_ids
+from kvstore.api.durations import duration_text
+from kvstore.api.limits import TTL_S_MIN
+from kvstore.api.paths import BATCH, LISTING, RANDOM_KEY
+from kvstore.api.shared_calls import Call
 from kvstore.client.over_http.connections import current_trace
 from kvstore.client.over_http.node_request import Request
 from kvstore.client.over_http.retry_policy import RetryPolicy
-from kvstore.durations import duration_text
-from kvstore.limits import TTL_S_MIN
-from kvstore.paths import BATCH, LISTING, RANDOM_KEY
-from kvstore.shared_calls import Call
 
 MARGIN_SHARE, MARGIN_S_MAX = 0.1, 0.5
 """A node's timeout is shorter than the client's by this margin, so that its response still arrives in time."""

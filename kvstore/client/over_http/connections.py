@@ -31,13 +31,13 @@ from urllib.parse import urlsplit
 
 import msgspec
 
-from kvstore.addresses import parse_endpoints, without_user
+from kvstore.api.addresses import parse_endpoints, without_user
+from kvstore.api.shared_calls import Call
 from kvstore.client.credentials import NOBODY, Credentials
 from kvstore.client.over_http.known_addresses import KnownAddresses
 from kvstore.client.tls_faults import handshake_fault
 from kvstore.client.unpatched import unpatched
 from kvstore.errors import KvstoreError, NoNodeReachable, OutcomeUnknown, ReadFailed, ReadTimedOut
-from kvstore.shared_calls import Call
 
 if TYPE_CHECKING:
     import aiohttp

@@ -21,13 +21,13 @@ import orjson
 from msgspec import convert
 from msgspec.structs import replace
 
+from kvstore.api.durations import duration_text
 from kvstore.client.over_http import answers
 from kvstore.client.over_http.nodes import GIVE_BACK_S, AppliedBefore, Nodes, Request
 from kvstore.client.over_http.requests import JSON
 from kvstore.client.store import TEMPORARY_ERRORS, WAIT_S_MAX
-from kvstore.client.values import Lease
-from kvstore.durations import duration_text
 from kvstore.errors import KvstoreError, LockHeld, LockLost
+from kvstore.values import Lease
 
 RETRY_S = 0.2
 """The pause after a request has failed on every node."""

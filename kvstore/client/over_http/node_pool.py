@@ -13,6 +13,7 @@ import random
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING
 
+from kvstore.api.paths import CLUSTER, LIVE
 from kvstore.client.credentials import Credentials
 from kvstore.client.over_http.blocking import BlockingPool
 from kvstore.client.over_http.connections import Connections, NodeAnswer
@@ -21,7 +22,6 @@ from kvstore.client.over_http.pipeline import Pipeline
 from kvstore.client.over_http.request_ids import RequestIds
 from kvstore.client.over_http.signs_of_life import SignsOfLife
 from kvstore.errors import KvstoreError, NoNodeReachable, ReadFailed, ReadTimedOut
-from kvstore.paths import CLUSTER, LIVE
 
 if TYPE_CHECKING:  # Routing is slow to import, and a command that sends one request does not need it.
     from kvstore.routing.route import Destination

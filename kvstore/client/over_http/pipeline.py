@@ -6,7 +6,7 @@ and no timer per request. All others use ask(), as does a request for which send
 the host name again and explains connection errors.
 
 A lone request is written at once. Others are collected until the end of the event loop's iteration, and sent together
-as POST /v1/calls (kvstore/shared_calls.py).
+as POST /v1/calls (kvstore/api/shared_calls.py).
 """
 
 from __future__ import annotations
@@ -25,14 +25,14 @@ from urllib.parse import urlsplit
 import aiohappyeyeballs
 import msgspec
 
-from kvstore import shared_calls
+from kvstore.api import shared_calls
+from kvstore.api.paths import CALLS
+from kvstore.api.shared_calls import Call, CallResponse
 from kvstore.client.over_http import connections
 from kvstore.client.over_http.connections import KEPT_S, Connections, NodeAnswer
 from kvstore.client.over_http.response_parser import ResponseParser, parse_headers
 from kvstore.client.tls_faults import tls_fault
 from kvstore.errors import KvstoreError, NoNodeReachable
-from kvstore.paths import CALLS
-from kvstore.shared_calls import Call, CallResponse
 
 SHARED_MAX = 32
 """The calls in one request. With more, the client and the node would take turns instead of working at the same time."""

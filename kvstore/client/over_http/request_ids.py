@@ -7,7 +7,7 @@ from collections.abc import Mapping
 
 from msgspec import Struct
 
-from kvstore import request_ids
+from kvstore.api import request_ids
 from kvstore.cluster.runtime.clock import SystemClock
 
 SAMPLE_S_MAX = 1.0

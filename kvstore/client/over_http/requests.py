@@ -13,15 +13,15 @@ import msgspec
 import orjson
 from msgspec.structs import replace
 
-from kvstore import paths
+from kvstore.api import paths
+from kvstore.api.durations import duration_text
+from kvstore.api.limits import DEFAULT_CONTENT_TYPE
+from kvstore.api.paths import value_members
 from kvstore.client.arguments import bytes_of
 from kvstore.client.over_http.nodes import Request
 from kvstore.client.store import Terms
-from kvstore.client.values import Append, Compare, Delete, Fence, Get, GetSet, Incr, Put, Step, Touch
-from kvstore.durations import duration_text
 from kvstore.errors import ConditionFailed
-from kvstore.limits import DEFAULT_CONTENT_TYPE
-from kvstore.paths import value_members
+from kvstore.values import Append, Compare, Delete, Fence, Get, GetSet, Incr, Put, Step, Touch
 
 JSON = {"Content-Type": "application/json"}
 _CONTROL_BYTES = bytes(set(range(32)) - set(b"\b\t\n\f\r"))
@@ -73,7 +73,7 @@ def request_of(step: Step, terms: Terms, *, may_repeat: bool = False) -> Request
 
 def transaction_of(compare: Sequence[Compare], steps: Sequence[Step], terms: Terms) -> Request:
     """Build the request for a transaction. One that only reads may be repeated. Raises TooLarge."""
-    from kvstore.size_limits import check_sent  # noqa: PLC0415 - it loads parts of the node, which `kvstore get` avoids
+    from kvstore.api.size_limits import check_sent  # noqa: PLC0415 - it loads parts of the node, which `kvstore get` avoids
 
     values = (getattr(part, "value", None) for part in (*compare, *steps))
     check_sent(sum(len(bytes_of(value)) for value in values if value is not None))

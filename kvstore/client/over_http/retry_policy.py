@@ -17,7 +17,8 @@ from __future__ import annotations
 
 import math
 
-from kvstore import request_ids
+from kvstore.api import request_ids
+from kvstore.api.paths import APPEND, BATCH, LISTING, RANDOM_KEY, TXN
 from kvstore.client.over_http.node_pool import NodePool
 from kvstore.client.over_http.node_request import AppliedBefore, Request
 from kvstore.client.store import TIMEOUT_S
@@ -33,7 +34,6 @@ from kvstore.errors import (
     Unavailable,
     VersionLost,
 )
-from kvstore.paths import APPEND, BATCH, LISTING, RANDOM_KEY, TXN
 
 FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.05, 1.0
 """The pauses before a node that failed is tried again. A cluster routes around a lost node in about a second."""

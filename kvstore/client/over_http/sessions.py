@@ -1,4 +1,4 @@
-"""A request within a session says what it must not fall behind, and its answer is noted. See kvstore/sessions.py."""
+"""A request within a session says what it must not fall behind, and its answer is noted. See kvstore/api/sessions.py."""
 
 from __future__ import annotations
 
@@ -6,11 +6,11 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
+from kvstore.api.paths import KEYS
+from kvstore.api.sessions import HEADER, Versions
 from kvstore.client.over_http.connections import NodeAnswer
 from kvstore.client.over_http.nodes import Request
 from kvstore.errors import ConditionFailed, KvstoreError
-from kvstore.paths import KEYS
-from kvstore.sessions import HEADER, Versions
 from kvstore.storage.ballot import parse_version, version_text
 
 

@@ -15,8 +15,10 @@ import orjson
 from msgspec import convert
 from msgspec.structs import replace
 
-from kvstore.addresses import parse_endpoints
-from kvstore.client import values
+from kvstore import values
+from kvstore.api.addresses import parse_endpoints
+from kvstore.api.limits import LIST_LIMIT_MAX
+from kvstore.api.paths import BATCH, COUNT, HELD_LOCKS, LISTING
 from kvstore.client.credentials import NOBODY, Credentials
 from kvstore.client.events import News
 from kvstore.client.over_http import answers, sessions
@@ -34,8 +36,6 @@ from kvstore.client.over_http.requests import (
 )
 from kvstore.client.store import CALLER, TIMEOUT_S, Part, Results, Terms
 from kvstore.errors import BadRequest, KvstoreError, OutcomeUnknown, ReadFailed, VersionMismatch
-from kvstore.limits import LIST_LIMIT_MAX
-from kvstore.paths import BATCH, COUNT, HELD_LOCKS, LISTING
 
 LOCKS_PAGE = "1000"
 """The most that a node lists at once."""

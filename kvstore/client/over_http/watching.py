@@ -12,13 +12,13 @@ from urllib.parse import quote, urlencode
 import aiohttp
 import orjson
 
+from kvstore.api.paths import EVENT_STREAM, WATCH
 from kvstore.client.events import Event, News
 from kvstore.client.over_http.answers import error_of_fields, fields_of
 from kvstore.client.over_http.connections import NodeAnswer
 from kvstore.client.over_http.nodes import Nodes
 from kvstore.client.over_http.retry_policy import FIRST_PAUSE_S, LONGEST_PAUSE_S
 from kvstore.errors import KvstoreError, NoNodeReachable, NotAllowed, ReadFailed, Unavailable
-from kvstore.paths import EVENT_STREAM, WATCH
 
 SILENCE_S = 4.0
 """A node gives a sign of life every two seconds."""

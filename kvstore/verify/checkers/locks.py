@@ -15,7 +15,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from kvstore.settings.values import seconds
+from kvstore.api.text_values import seconds
 from kvstore.verify.history import History, Kind, Operation, Outcome, beside_highest, in_order
 from kvstore.verify.verdict import Finding, Judgement, judgement_of
 

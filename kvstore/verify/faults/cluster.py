@@ -18,12 +18,12 @@ from typing import Any
 
 import orjson
 
-from kvstore.addresses import Address
+from kvstore.api.addresses import Address
+from kvstore.api.paths import CLUSTER
 from kvstore.client.over_http.nodes import Nodes, Request
 from kvstore.errors import KvstoreError
 from kvstore.local_cluster import HOST, PROXIED_PORT_OFFSET, ClusterFailed, LocalCluster, free_layout, plain_environment
 from kvstore.node_process import NodePlan, dying_with
-from kvstore.paths import CLUSTER
 from kvstore.verify.faults.links import Links, Post
 
 DISK_BYTES_MIN, DISK_BYTES_A_STEP, DISK_BYTES_MAX = 48 << 20, 2 << 10, 512 << 20

@@ -24,7 +24,7 @@ from dataclasses import dataclass, replace
 
 import msgspec
 
-from kvstore.addresses import Address
+from kvstore.api.addresses import Address
 from kvstore.cluster.link.frames import FRAME_BYTES_MAX, LENGTH_BYTES, decode_requests, encode
 from kvstore.cluster.link.handshake import Hello, decode_greeting
 from kvstore.cluster.protocol.messages import Accept, Heartbeat, Prepare, Read

@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 import signal
 
+from kvstore.api.platforms import IS_POSIX
 from kvstore.local_cluster import ClusterFailed
-from kvstore.systems import IS_POSIX
 from kvstore.verify.faults.fault import Fault, NotNow
 
 if IS_POSIX:  # `verify --endpoints` imports this module on Windows too, but injects no faults

@@ -6,8 +6,8 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Any
 
-from kvstore.client.values import Append, Compare, Get, Incr, Put, Step
 from kvstore.errors import KvstoreError
+from kvstore.values import Append, Compare, Get, Incr, Put, Step
 from kvstore.verify.history import Kind
 from kvstore.verify.workloads.worker import Rotating, Told, Worker
 

@@ -13,11 +13,11 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
+from kvstore.api.paths import LIVE
 from kvstore.client.asynchronous import AsyncClient
 from kvstore.client.over_http.nodes import Request
-from kvstore.client.values import Append, Incr, Value, Written
 from kvstore.errors import KvstoreError, OutcomeUnknown
-from kvstore.paths import LIVE
+from kvstore.values import Append, Incr, Value, Written
 from kvstore.verify.history import Kind
 from kvstore.verify.workloads.keys import count, seen, version_of
 from kvstore.verify.workloads.worker import Rotating, Told, Worker

@@ -15,8 +15,8 @@ from functools import partial
 from typing import Any
 
 from kvstore.client.asynchronous import AsyncClient
-from kvstore.client.values import Consistency, Value, Written
 from kvstore.errors import Exists, KvstoreError, VersionMismatch
+from kvstore.values import Consistency, Value, Written
 from kvstore.verify.history import Kind
 from kvstore.verify.workloads.worker import Looks, Members, Told, Worker, Workload
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from functools import partial
 
-from kvstore.client.values import Decision, Fence, Lease
+from kvstore.values import Decision, Fence, Lease
 from kvstore.verify.history import Kind
 from kvstore.verify.workloads.keys import version_of
 from kvstore.verify.workloads.worker import Looks, Told, Worker, Workload

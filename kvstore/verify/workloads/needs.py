@@ -6,8 +6,8 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 
 from kvstore.client.asynchronous import AsyncClient
 from kvstore.client.store import Store
-from kvstore.client.values import Append, Incr
 from kvstore.errors import KvstoreError, NotAllowed, Unsupported
+from kvstore.values import Append, Incr
 
 
 async def _weak_levels(client: AsyncClient, key: str) -> None:

@@ -5,12 +5,12 @@ from __future__ import annotations
 from functools import partial
 from typing import Any
 
+from kvstore.api.paths import key_path
+from kvstore.api.sessions import HEADER, NEW
 from kvstore.client.asynchronous import AsyncClient
 from kvstore.client.over_http.nodes import Nodes, Request
-from kvstore.client.values import Consistency
 from kvstore.errors import KvstoreError
-from kvstore.paths import key_path
-from kvstore.sessions import HEADER, NEW
+from kvstore.values import Consistency
 from kvstore.verify.checkers.sessions import MONOTONIC_READS, READ_YOUR_WRITES
 from kvstore.verify.history import Kind
 from kvstore.verify.workloads.keys import KEYS_AT_ONCE, WEAK_LEVELS, seen, version_of

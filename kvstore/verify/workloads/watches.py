@@ -16,11 +16,11 @@ from typing import Any
 import aiohttp
 import orjson
 
+from kvstore.api.paths import EVENT_STREAM, WATCH
 from kvstore.client.over_http.nodes import Nodes
 from kvstore.client.over_http.watching import SILENCE_S
-from kvstore.client.values import Compare, Put, Value
 from kvstore.errors import ConditionFailed, KvstoreError, NotApplied
-from kvstore.paths import EVENT_STREAM, WATCH
+from kvstore.values import Compare, Put, Value
 from kvstore.verify.history import Kind
 from kvstore.verify.workloads.keys import Registers, seen
 from kvstore.verify.workloads.worker import Worker

@@ -27,8 +27,8 @@ from kvstore.client.asynchronous import AsyncClient
 from kvstore.client.credentials import NOBODY, Credentials
 from kvstore.client.over_http.nodes import Nodes
 from kvstore.client.stores import store_at
-from kvstore.client.values import Consistency
 from kvstore.errors import ConditionFailed, KvstoreError, LockHeld, LockLost, NotApplied, OutcomeUnknown
+from kvstore.values import Consistency
 from kvstore.verify.history import Kind, Outcome, Recorder
 
 READS = frozenset({Kind.READ, Kind.WEAK_READ, Kind.READ_ALL, Kind.COUNT, Kind.RESULT, Kind.INSPECT, Kind.AUDIT})

@@ -14,8 +14,8 @@ import pytest
 
 import kvstore
 from kvstore import Append, Client, Compare, Delete, Fence, Get, GetSet, Incr, Put, Touch
+from kvstore.api.limits import VALUE_BYTES_MAX
 from kvstore.client.stores import kind_of, path_of
-from kvstore.limits import VALUE_BYTES_MAX
 from tests.cluster.cli_runner import Cli, Ended
 from tests.cluster.harness import kvstore_command, wait_until
 

@@ -8,8 +8,8 @@ import pytest
 
 import kvstore
 from kvstore import Delete, Fence, Get, Put
+from kvstore.api.limits import VALUE_BYTES_MAX
 from kvstore.client.asynchronous import AsyncClient
-from kvstore.limits import VALUE_BYTES_MAX
 
 
 @pytest.fixture

@@ -12,7 +12,7 @@ from typing import Any
 from aiohttp import web
 from aiohttp.web_request import BaseRequest
 
-from kvstore.paths import LIVE
+from kvstore.api.paths import LIVE
 
 
 @dataclass(frozen=True)

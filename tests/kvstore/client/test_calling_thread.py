@@ -12,7 +12,7 @@ import time
 import pytest
 
 import kvstore
-from kvstore import request_ids
+from kvstore.api import request_ids
 from kvstore.client import background_loop
 from kvstore.client.over_http import blocking, known_addresses
 from tests.kvstore.client import test_facade

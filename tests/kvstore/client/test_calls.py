@@ -11,10 +11,10 @@ from typing import Any
 import pytest
 
 import kvstore
+from kvstore.api.durations import seconds_of
 from kvstore.client.asynchronous import AsyncClient
 from kvstore.client.over_http import attempts, retry_policy
 from kvstore.client.over_http import nodes as asking
-from kvstore.durations import seconds_of
 from kvstore.errors import KvstoreError
 from tests.kvstore.client.misbehaving import (
     GRANTED,

@@ -12,10 +12,9 @@ from pathlib import Path
 import pytest
 
 import kvstore
-from kvstore import errors
-from kvstore.client import values
-from kvstore.client.values import Lease, Receipt
+from kvstore import errors, values
 from kvstore.http.answers import CODES
+from kvstore.values import Lease, Receipt
 
 NOT_REFUSALS = {"not-found", "not-held", "internal"}
 """Codes that are no error of their own to a client: None, or by outcome."""

@@ -11,8 +11,8 @@ import sys
 import pytest
 
 import kvstore
+from kvstore.api.durations import seconds_of
 from kvstore.client.over_http import retry_policy
-from kvstore.durations import seconds_of
 from tests.cluster.waiting import until
 from tests.kvstore.client.misbehaving import KeepsSilent, Node, Says, nodes, problem
 

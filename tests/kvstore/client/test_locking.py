@@ -11,8 +11,8 @@ import pytest
 
 import kvstore
 from kvstore.client.asynchronous import AsyncClient
-from kvstore.client.values import Lease, LockInfo, Put
 from kvstore.errors import KvstoreError, LockLost, OutcomeUnknown, Unavailable
+from kvstore.values import Lease, LockInfo, Put
 
 TTL_S = 9.0
 

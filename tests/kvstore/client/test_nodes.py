@@ -13,13 +13,13 @@ from typing import Any
 
 import pytest
 
+from kvstore.api.durations import duration_text
+from kvstore.api.paths import LIVE, key_path
 from kvstore.client.over_http import attempts, connections
 from kvstore.client.over_http.connections import NodeAnswer
 from kvstore.client.over_http.nodes import Nodes, Request
 from kvstore.client.over_http.signs_of_life import SignsOfLife
-from kvstore.durations import duration_text
 from kvstore.errors import KvstoreError, NoNodeReachable, OutcomeUnknown, ReadFailed, ReadTimedOut
-from kvstore.paths import LIVE, key_path
 
 NOBODY = "http://127.0.0.1:1"
 OK = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"

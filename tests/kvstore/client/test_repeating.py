@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 import kvstore
+from kvstore.api.durations import seconds_of
 from kvstore.client.over_http import attempts
-from kvstore.durations import seconds_of
 from tests.kvstore.client.misbehaving import (
     UNAVAILABLE,
     UNKNOWN,

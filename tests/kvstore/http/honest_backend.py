@@ -13,6 +13,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from kvstore.api.stats_report import Report
 from kvstore.cluster.coordination.reading.replica_inspector import Compared, ComparedPage
 from kvstore.cluster.membership.topology import Member, Topology
 from kvstore.cluster.model.changes import Put, Settle
@@ -40,7 +41,6 @@ from kvstore.cluster.transactions.outcomes import Ended, NotYetSupported, Transa
 from kvstore.cluster.watching.events import Blind, Watcher
 from kvstore.cluster.watching.service import Watch
 from kvstore.http.backend import MemberView, Unreachable
-from kvstore.stats.report import Report
 from kvstore.storage.ballot import NONE, ballot_of
 from kvstore.storage.engine import ScanEntry
 from kvstore.storage.record import Record

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from kvstore import checks
+from kvstore.api import validation
 from kvstore.cluster.model.consistency import Level
 from kvstore.errors import BadRequest
 from kvstore.http.answers import CODES, age, http_date, receipt, receipt_of_refusal
@@ -40,7 +40,7 @@ def test_accept(accept: str, media_type: str, taken: bool) -> None:
 @pytest.mark.parametrize("text", ["a\r\nX: y", "a\tb", "\u00e9", "x" * 257, "a\x7f"])
 def test_types_that_can_not_stand_in_a_header(text: str) -> None:
     with pytest.raises(BadRequest):
-        checks.content_type(text)
+        validation.content_type(text)
 
 
 def test_dates() -> None:

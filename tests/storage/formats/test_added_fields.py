@@ -7,11 +7,11 @@ from pathlib import Path
 
 from msgspec import json, msgpack
 
+from kvstore.api.idempotency.fingerprints import Fingerprints
 from kvstore.cluster.protocol.disk_full import REGISTER
 from kvstore.embedded import repeats
 from kvstore.engines.marks import _Kept
 from kvstore.http.repeats import _Note
-from kvstore.idempotency.fingerprints import Fingerprints
 from kvstore.storage.engine import Batch
 from kvstore.storage.shared_file.file import SharedFile
 from kvstore.storage.shared_file.rows import Cell

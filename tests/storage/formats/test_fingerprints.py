@@ -9,12 +9,12 @@ import pytest
 from msgspec import msgpack
 
 from kvstore import Delete, Fence, Get, Put
+from kvstore.api.idempotency import fingerprints
+from kvstore.api.idempotency.legacy import HttpRequest
 from kvstore.cluster.model.operations import Add, Append, Edit, Set, Touch
 from kvstore.cluster.model.requests import Condition, ConditionKind
 from kvstore.cluster.model.requests import Fence as KeyFence
 from kvstore.cluster.protocol.intents import Applied, Verdict
-from kvstore.idempotency import fingerprints
-from kvstore.idempotency.legacy import HttpRequest
 from tests.storage.formats.keyed_requests import STORES
 
 RELEASED = json.loads(Path(__file__).with_name("fingerprints.json").read_text())

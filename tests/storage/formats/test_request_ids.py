@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from msgspec import msgpack
 
-from kvstore import request_ids
+from kvstore.api import request_ids
 from kvstore.cluster.model.changes import Merge, Put
 from kvstore.cluster.model.operations import Edit, Edited, Set
 from kvstore.cluster.model.requests import Unknown

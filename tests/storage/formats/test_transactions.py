@@ -5,6 +5,8 @@ from __future__ import annotations
 import lzma
 from pathlib import Path
 
+from kvstore.api.paths import RANDOM_KEY
+from kvstore.api.sessions import Versions
 from kvstore.client.facade import Client
 from kvstore.cluster.link.frames import Replies, Requests, decode_replies, decode_requests
 from kvstore.cluster.model import operations
@@ -15,8 +17,6 @@ from kvstore.cluster.protocol.messages import AskRunning, Forward, Forwarded, Ru
 from kvstore.cluster.runtime.clock import SystemClock
 from kvstore.cluster.transactions.priority_lock import PRECEDENCE
 from kvstore.embedded.file_store import FileStore
-from kvstore.paths import RANDOM_KEY
-from kvstore.sessions import Versions
 from kvstore.storage.ballot import unix_ms_of
 from kvstore.storage.record import Record
 

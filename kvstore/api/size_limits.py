@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
-from kvstore import limits
+from kvstore.api import limits
 from kvstore.cluster.model.operations import Append, Edit, Failed, Get, Set, Unsuitable
 from kvstore.errors import TooLarge
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from kvstore.paths import RANDOM_KEY
+from kvstore.api.paths import RANDOM_KEY
 from kvstore.storage.ballot import EPOCH_MS
 from kvstore.storage.request_log import RequestId
 

@@ -7,9 +7,9 @@ from collections.abc import Iterable
 from datetime import UTC, datetime
 
 from kvstore import errors
+from kvstore.api.size_limits import too_large
 from kvstore.cluster.model.operations import Edit, Unsuitable
 from kvstore.cluster.model.requests import ALWAYS, FENCES_MAX, BadFence, Condition, ConditionKind, Conflict
-from kvstore.size_limits import too_large
 from kvstore.storage.ballot import version_text
 from kvstore.storage.record import Record
 

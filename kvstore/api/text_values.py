@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 from decimal import Decimal
 from pathlib import Path
 
-from kvstore.durations import SECONDS
+from kvstore.api.durations import SECONDS
 
 MARK = "\ufeff"
 """The byte order mark, once it is text."""

@@ -8,16 +8,16 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import get_args
 
-from kvstore import limits
-from kvstore.client.values import Count
+from kvstore.api import limits
+from kvstore.api.durations import in_words
 from kvstore.cluster.model.consistency import Level, QuorumTooLarge, QuorumTooSmall, quorum_size
 from kvstore.cluster.model.locks import state
 from kvstore.cluster.model.locks.vote import VALUE_BYTES_MAX, Proposal
 from kvstore.cluster.model.operations import DIGITS_MAX, Add, Edit
 from kvstore.cluster.model.requests import ALWAYS, Condition, Fence
 from kvstore.cluster.protocol.messages import KEY_BYTES_MAX
-from kvstore.durations import in_words
 from kvstore.errors import BadFence, BadRequest, NeedsStrong, TooLarge
+from kvstore.values import Count
 
 WORDS_FOR_COUNTS = get_args(get_args(Count)[1])
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec import Struct
 
-from kvstore.paths import APPEND, GETSET, INCR, KEYS, LOCKS, TOUCH, TXN
+from kvstore.api.paths import APPEND, GETSET, INCR, KEYS, LOCKS, TOUCH, TXN
 
 CALLS_MAX = 128
 CALL_BODY_BYTES_MAX = 16 << 10

@@ -12,7 +12,7 @@ import zlib
 from pathlib import Path
 from typing import Any
 
-from kvstore.settings.values import MARK, SECRET_BYTES_MIN, bare
+from kvstore.api.text_values import MARK, SECRET_BYTES_MIN, bare
 
 _GZIP = b"\x1f\x8b"
 TOKEN_CHARACTERS_MAX = 512

@@ -16,12 +16,12 @@ from typing import NamedTuple
 
 from msgspec import UNSET, msgpack
 
-from kvstore.client import values
+from kvstore import values
+from kvstore.api.idempotency import legacy
+from kvstore.api.limits import DEFAULT_CONTENT_TYPE
 from kvstore.cluster.model.operations import Add, Append, Edit, Get, Set, Touch
 from kvstore.cluster.model.requests import ConditionKind
 from kvstore.errors import BadRequest, OutcomeUnknown
-from kvstore.idempotency import legacy
-from kvstore.limits import DEFAULT_CONTENT_TYPE
 
 VERSION = 1
 """The first byte of every fingerprint. Changing what is hashed needs a new version, and the old recipe must stay."""
