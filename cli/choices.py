@@ -18,7 +18,7 @@ from kvstore.cli.errors import GIVE_A_TOKEN
 from kvstore.cli.output import note
 
 if TYPE_CHECKING:  # the client costs a fifth of a second, and `serve` and `--help` need none
-    from kvstore.client.credentials import Credentials
+    from kvstore.backends.credentials import Credentials
     from kvstore.values import Consistency, Count
 
 DEFAULT_ENDPOINTS = ",".join(f"http://127.0.0.1:{port}" for port in (7001, 7002, 7003))
@@ -52,7 +52,7 @@ class Choices:
     @cached_property
     def credentials(self) -> Credentials:
         """Those, and what the environment says. Raises UsageError."""
-        from kvstore.client.credentials import Credentials  # noqa: PLC0415
+        from kvstore.backends.credentials import Credentials  # noqa: PLC0415
 
         if self.endpoints_from is ParameterSource.COMMANDLINE and "@" in self.named and self.kind != "file":
             if re.search(r"\bkvs_[^,\s]*@", str(self.named)):

@@ -24,7 +24,7 @@ from kvstore.cluster.runtime.workers import work_on_all
 from kvstore.errors import KvstoreError, NoNodeReachable, NotAllowed
 
 if TYPE_CHECKING:
-    from kvstore.client.over_http.nodes import Nodes
+    from kvstore.backends.cluster.nodes import Nodes
 
 ANSWER_TIMEOUT_S = 3.0
 """A node that can't say who it is within this time is as good as silent to a person who asks for status."""
@@ -266,7 +266,7 @@ def repair_command(choices: Choices, *, partition: int | None) -> int:
 
 async def _repair(nodes: Nodes, only: int | None, progress: Progress) -> list[Report]:
     """What came of each partition."""
-    from kvstore.client.over_http.nodes import Request  # noqa: PLC0415 - see cli/opening.py
+    from kvstore.backends.cluster.nodes import Request  # noqa: PLC0415 - see cli/opening.py
 
     partitions = range(int((await nodes.look(CLUSTER))["partitions"])) if only is None else [only]
     reports: list[Report] = []

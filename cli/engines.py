@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 
-from kvstore.client.asynchronous import AsyncClient
-from kvstore.client.credentials import Credentials
+from kvstore.backends.credentials import Credentials
+from kvstore.client.async_client import AsyncClient
 from kvstore.client.stores import store_at
 from kvstore.errors import KvstoreError
 

@@ -15,8 +15,8 @@ from kvstore.cli.ending import run
 from kvstore.errors import NoNodeReachable, ReadTimedOut
 
 if TYPE_CHECKING:  # the client costs a fifth of a second, and `serve` and `--help` need none
-    from kvstore.client.over_http.nodes import Nodes
-    from kvstore.client.store import Store
+    from kvstore.backends.cluster.nodes import Nodes
+    from kvstore.backends.store import Store
 
 Result = TypeVar("Result")
 
@@ -26,7 +26,7 @@ def with_nodes(choices: Choices, work: Callable[[Nodes], Awaitable[Result]]) -> 
 
     Each node is asked once: a person is told at once what is wrong, and may try again.
     """
-    from kvstore.client.over_http.nodes import Nodes  # noqa: PLC0415
+    from kvstore.backends.cluster.nodes import Nodes  # noqa: PLC0415
 
     async def session() -> Result:
         async with Nodes(choices.endpoints, choices.credentials, is_patient=False) as nodes:
@@ -101,8 +101,8 @@ def store_of(choices: Choices, *, routing: bool = False, **how: Any) -> Store:
     if file is None:
         with choices.reading_address():
             return store_at(choices.named, choices.credentials, routing=routing, **how)
-    from kvstore.client.store import TIMEOUT_S  # noqa: PLC0415
-    from kvstore.embedded.file_store import FileStore  # noqa: PLC0415
+    from kvstore.backends.file.store import FileStore  # noqa: PLC0415
+    from kvstore.backends.store import TIMEOUT_S  # noqa: PLC0415
 
     try:
         return FileStore(file, timeout_s=how.get("timeout_s", TIMEOUT_S))

@@ -34,7 +34,7 @@ from kvstore.cli.output import note, show_fields, show_rows, visible, wants_json
 from kvstore.errors import OutcomeUnknown
 
 if TYPE_CHECKING:
-    from kvstore.client.over_http.nodes import Nodes
+    from kvstore.backends.cluster.nodes import Nodes
 
 TIMEOUT_S = 10.0
 """Longer than a node tries: its own answer says more than silence."""
@@ -168,8 +168,8 @@ def whoami_command(choices: Choices) -> None:
 
 
 def _changed(choices: Choices, what: str, method: str, path: str, body: bytes = b"") -> dict[str, Any]:
-    from kvstore.client.over_http.answers import read  # noqa: PLC0415 - see cli/opening.py
-    from kvstore.client.over_http.nodes import Request  # noqa: PLC0415
+    from kvstore.backends.cluster.nodes import Request  # noqa: PLC0415
+    from kvstore.backends.cluster.responses import read  # noqa: PLC0415 - see cli/opening.py
 
     async def work(nodes: Nodes) -> dict[str, Any]:
         headers = {"Content-Type": "application/json"} if body else {}

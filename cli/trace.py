@@ -13,6 +13,8 @@ from msgspec.structs import replace
 
 from kvstore.api.durations import duration_text
 from kvstore.api.paths import WHOAMI
+from kvstore.backends.arguments import checked
+from kvstore.backends.store import TIMEOUT_S
 from kvstore.cli.choices import Choices
 from kvstore.cli.data.asking import terms_of
 from kvstore.cli.data.value_files import value_of
@@ -21,8 +23,6 @@ from kvstore.cli.errors import CommandFailed, ExitCode
 from kvstore.cli.opening import with_nodes
 from kvstore.cli.options import KEY, Command, tracing_options
 from kvstore.cli.output import show_fields, visible, wants_json
-from kvstore.client.arguments import checked
-from kvstore.client.store import TIMEOUT_S
 from kvstore.cluster.protocol.trace_messages import BUDGET_S, Span
 from kvstore.cluster.tracing.attribution import walk
 from kvstore.errors import KvstoreError
@@ -44,9 +44,9 @@ def trace_command(choices: Choices, /, *, key: str, write: str | None) -> None:
 
     The first endpoint that answers is asked. A request that fails is drawn too; a key without a value is no failure.
     """
-    from kvstore.client.over_http.nodes import Nodes, Request  # noqa: PLC0415 - see cli/opening.py
-    from kvstore.client.over_http.older_nodes import ask_past_older  # noqa: PLC0415
-    from kvstore.client.over_http.requests import request_of  # noqa: PLC0415
+    from kvstore.backends.cluster.nodes import Nodes, Request  # noqa: PLC0415 - see cli/opening.py
+    from kvstore.backends.cluster.older_nodes import ask_past_older  # noqa: PLC0415
+    from kvstore.backends.cluster.requests import request_of  # noqa: PLC0415
 
     terms, timeout_s = terms_of(choices), choices.timeout or TIMEOUT_S
     plain = request_of(checked(Get(key) if write is None else Put(key, value_of(write, None))), terms)

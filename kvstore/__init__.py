@@ -19,14 +19,14 @@ __init__.pyi.
 from __future__ import annotations
 
 _HOMES = {
-    "kvstore.client.connecting": ("connect", "connect_async"),
-    "kvstore.embedded": ("open", "open_async"),
-    "kvstore.client.facade": ("Client", "Election", "Lock", "Session"),
+    "kvstore.client.connect": ("connect", "connect_async"),
+    "kvstore.client.open_file": ("open", "open_async"),
+    "kvstore.client.sync_client": ("Client", "Election", "Lock", "Session"),
     "kvstore.client.keys": ("AsyncSession",),
-    "kvstore.client.asynchronous": ("AsyncClient",),
-    "kvstore.client.locking": ("AsyncElection", "AsyncLock"),
-    "kvstore.client.watching": ("AsyncWatch", "Watch"),
-    "kvstore.client.events": ("Event",),
+    "kvstore.client.async_client": ("AsyncClient",),
+    "kvstore.client.locks": ("AsyncElection", "AsyncLock"),
+    "kvstore.client.watch": ("AsyncWatch", "Watch"),
+    "kvstore.backends.events": ("Event",),
     "kvstore.values": (
         *("Consistency", "Count", "Decision", "Delete", "Entry", "Fence", "Get", "Holder", "Leader", "LockInfo"),
         *("Operation", "Put", "Receipt", "Value", "Written"),

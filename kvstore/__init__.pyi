@@ -1,20 +1,20 @@
 """What `import kvstore` offers, for type checkers."""
 
-from kvstore.client.asynchronous import AsyncClient as AsyncClient
-from kvstore.client.connecting import connect as connect
-from kvstore.client.connecting import connect_async as connect_async
-from kvstore.client.events import Event as Event
-from kvstore.client.facade import Client as Client
-from kvstore.client.facade import Election as Election
-from kvstore.client.facade import Lock as Lock
-from kvstore.client.facade import Session as Session
+from kvstore.backends.events import Event as Event
+from kvstore.client.async_client import AsyncClient as AsyncClient
+from kvstore.client.connect import connect as connect
+from kvstore.client.connect import connect_async as connect_async
 from kvstore.client.keys import AsyncSession as AsyncSession
-from kvstore.client.locking import AsyncElection as AsyncElection
-from kvstore.client.locking import AsyncLock as AsyncLock
-from kvstore.client.watching import AsyncWatch as AsyncWatch
-from kvstore.client.watching import Watch as Watch
-from kvstore.embedded import open as open
-from kvstore.embedded import open_async as open_async
+from kvstore.client.locks import AsyncElection as AsyncElection
+from kvstore.client.locks import AsyncLock as AsyncLock
+from kvstore.client.open_file import open as open
+from kvstore.client.open_file import open_async as open_async
+from kvstore.client.sync_client import Client as Client
+from kvstore.client.sync_client import Election as Election
+from kvstore.client.sync_client import Lock as Lock
+from kvstore.client.sync_client import Session as Session
+from kvstore.client.watch import AsyncWatch as AsyncWatch
+from kvstore.client.watch import Watch as Watch
 from kvstore.errors import BadFence as BadFence
 from kvstore.errors import BadRequest as BadRequest
 from kvstore.errors import ConditionFailed as ConditionFailed

@@ -11,8 +11,8 @@ from pathlib import Path
 
 from kvstore.api.text_files import read_toml
 from kvstore.api.text_values import bare
-from kvstore.client.credentials import Credentials
-from kvstore.client.tls_faults import handshake_fault
+from kvstore.backends.credentials import Credentials
+from kvstore.backends.tls_errors import handshake_fault
 
 PROBE_TIMEOUT_S = 1.0
 """A node on this machine answers a health check within milliseconds, even when it is busy."""

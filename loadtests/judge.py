@@ -16,7 +16,7 @@ import gevent
 from gevent import subprocess
 from msgspec import Struct
 
-from kvstore.client.credentials import NOBODY, Credentials
+from kvstore.backends.credentials import NOBODY, Credentials
 from kvstore.local_cluster import plain_environment
 
 ROUND_S = 10

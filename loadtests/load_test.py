@@ -19,7 +19,7 @@ from locust.env import Environment
 from locust.runners import WorkerRunner
 
 from kvstore.api.addresses import kind_of, without_user
-from kvstore.client.credentials import VARIABLES, Credentials
+from kvstore.backends.credentials import VARIABLES, Credentials
 from kvstore.client.stores import members_of
 from kvstore.node_process import dying_with
 from loadtests.judge import Finding, Judge

@@ -13,9 +13,9 @@ import gevent
 import msgspec
 
 from kvstore.api.paths import CLUSTER
-from kvstore.client.credentials import NOBODY, Credentials
-from kvstore.routing.route import route_of
-from kvstore.routing.table import Overview, RoutingTable, decode_overview
+from kvstore.backends.cluster.routing.route import route_of
+from kvstore.backends.cluster.routing.table import Overview, RoutingTable, decode_overview
+from kvstore.backends.credentials import NOBODY, Credentials
 
 LOOK_EVERY_S = 2.0
 """One look serves all users of a process, so it may come often: nodes come and go in these tests."""

@@ -18,10 +18,10 @@ import gevent
 from locust.contrib.fasthttp import FastHttpSession
 from locust.exception import CatchResponseError
 
-from kvstore.client.arguments import checked
+from kvstore.backends.arguments import checked
+from kvstore.backends.cluster.requests import JSON, request_of
+from kvstore.backends.store import Terms
 from kvstore.client.background_loop import BackgroundLoop
-from kvstore.client.over_http.requests import JSON, request_of
-from kvstore.client.store import Terms
 from kvstore.client.stores import store_at
 from kvstore.errors import ConditionFailed, KvstoreError, LockHeld, LockLost
 from kvstore.values import Delete, Get, Lease, Put, Value

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
+from kvstore.backends.cluster.nodes import Nodes
 from kvstore.backup.chain import chain_of, entries_of
 from kvstore.backup.over_http import accept_partial, restore
 from kvstore.cli import ending
@@ -13,7 +14,6 @@ from kvstore.cli.choices import Choices
 from kvstore.cli.errors import CommandFailed, ExitCode, in_words
 from kvstore.cli.output import note, show_fields
 from kvstore.cli.progress import Progress
-from kvstore.client.over_http.nodes import Nodes
 from kvstore.cluster.protocol.snapshot_entries import Entry
 from kvstore.errors import KvstoreError
 

@@ -9,6 +9,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 
+from kvstore.backends.cluster.nodes import Nodes
 from kvstore.backup import rotation
 from kvstore.backup.chain import LENGTH_MAX, backups_among, chain_of, differences, entries_of
 from kvstore.backup.file import Backup, BackupError, Head, Writer, all_but
@@ -19,7 +20,6 @@ from kvstore.cli.choices import Choices
 from kvstore.cli.errors import CommandFailed, ExitCode
 from kvstore.cli.output import note, show_fields
 from kvstore.cli.progress import Progress
-from kvstore.client.over_http.nodes import Nodes
 from kvstore.cluster.runtime.clock import SystemClock
 from kvstore.errors import KvstoreError
 

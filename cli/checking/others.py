@@ -10,11 +10,11 @@ from click.core import ParameterSource
 
 from kvstore.api.addresses import Address, parse_address
 from kvstore.api.paths import PLACEMENT
+from kvstore.backends.cluster.nodes import Nodes
 from kvstore.cli.checking.diagnosis import Diagnosis
 from kvstore.cli.choices import Choices
 from kvstore.cli.cluster import Sighting, ask_everybody, is_member
 from kvstore.cli.errors import GIVE_A_TOKEN
-from kvstore.client.over_http.nodes import Nodes
 from kvstore.cluster.link.discovery import who_listens
 from kvstore.cluster.link.handshake import PROTOCOL_VERSION, Identity
 from kvstore.cluster.membership.topology import Member, Topology

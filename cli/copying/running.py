@@ -11,6 +11,7 @@ from time import monotonic
 import click
 
 from kvstore.api.addresses import parse_endpoints
+from kvstore.backends.cluster.nodes import Nodes
 from kvstore.backup.chain import chain_of
 from kvstore.cli import ending
 from kvstore.cli.backups.files import checking, described
@@ -19,7 +20,6 @@ from kvstore.cli.copying.places import THE_SAME, Place
 from kvstore.cli.errors import CommandFailed, exit_code_of, in_words
 from kvstore.cli.opening import silence_as_unreachable
 from kvstore.cli.progress import Progress
-from kvstore.client.over_http.nodes import Nodes
 from kvstore.copying.backups import Saved, merge, save
 from kvstore.copying.copier import Copier, check
 from kvstore.copying.follower import Follower

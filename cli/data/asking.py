@@ -12,14 +12,14 @@ from msgspec import UNSET, UnsetType
 
 from kvstore.api.durations import seconds_of
 from kvstore.api.paths import value_members
+from kvstore.backends.arguments import idempotency_key_of, maybe
+from kvstore.backends.store import Store, Terms
 from kvstore.cli.choices import Choices
 from kvstore.cli.ending import change
 from kvstore.cli.errors import CommandFailed, ExitCode
 from kvstore.cli.opening import silence_as_unreachable, with_store
 from kvstore.cli.options import DURATION, option, together
 from kvstore.cli.output import note, show_fields, visible
-from kvstore.client.arguments import idempotency_key_of, maybe
-from kvstore.client.store import Store, Terms
 from kvstore.errors import KvstoreError
 from kvstore.values import Entry, Fence, Receipt, Value, Written
 
@@ -126,7 +126,7 @@ def show_receipt(choices: Choices, receipt: Receipt | None, expires_in: float | 
     """On stderr, if it is wished."""
     if not choices.receipt:
         return
-    from kvstore.client.over_http.answers import receipt_text  # noqa: PLC0415 - see cli/opening.py
+    from kvstore.backends.cluster.responses import receipt_text  # noqa: PLC0415 - see cli/opening.py
 
     note("receipt: " + ("none was given" if receipt is None else receipt_text(receipt)))
     if expires_in is not None:

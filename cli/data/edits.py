@@ -6,6 +6,7 @@ from typing import Any
 
 import click
 
+from kvstore.backends.arguments import checked
 from kvstore.cli.choices import Choices
 from kvstore.cli.data.asking import (
     ask,
@@ -23,7 +24,6 @@ from kvstore.cli.data.asking import (
 from kvstore.cli.data.value_files import value_of
 from kvstore.cli.options import DURATION, KEY, Command, editing_options, option, together
 from kvstore.cli.output import show_fields, visible, write_bytes
-from kvstore.client.arguments import checked
 from kvstore.errors import NotFound
 from kvstore.values import Append, Edit, GetSet, Incr, Touch
 

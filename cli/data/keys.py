@@ -11,6 +11,8 @@ import click
 from click.core import ParameterSource
 from msgspec.structs import replace
 
+from kvstore.backends.arguments import checked
+from kvstore.backends.store import TIMEOUT_S, Store, Terms
 from kvstore.cli.choices import Choices
 from kvstore.cli.data.asking import (
     ask,
@@ -41,8 +43,6 @@ from kvstore.cli.options import (
     writing_options,
 )
 from kvstore.cli.output import show_fields, visible, write_bytes
-from kvstore.client.arguments import checked
-from kvstore.client.store import TIMEOUT_S, Store, Terms
 from kvstore.errors import KvstoreError
 from kvstore.values import Delete, Get, Put, Value
 
@@ -130,7 +130,7 @@ def get_command(
 
 def _from_nodes(choices: Choices, get: Get, terms: Terms) -> tuple[Value | None, dict[str, str]]:
     """The value, None where it is no newer, and what only nodes tell of it. Raises CommandFailed for no value."""
-    from kvstore.client.over_http import answers, requests  # noqa: PLC0415 - see cli/opening.py
+    from kvstore.backends.cluster import requests, responses  # noqa: PLC0415 - see cli/opening.py
 
     request = requests.request_of(checked(get), terms)
     timeout_s = TIMEOUT_S if terms.timeout_s is None else terms.timeout_s
@@ -139,7 +139,7 @@ def _from_nodes(choices: Choices, get: Get, terms: Terms) -> tuple[Value | None,
     except KvstoreError as error:
         show_receipt(choices, error.receipt)
         raise no_value(get.key) if error.code == "not-found" else error from None
-    found = answers.read(answer, lambda answer: answers.value_of(get.key, answer), is_read=True)
+    found = responses.read(answer, lambda answer: responses.value_of(get.key, answer), is_read=True)
     modified = answer.headers.get("Last-Modified")
     return found, {} if modified is None else {"last_modified": modified}
 

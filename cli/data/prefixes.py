@@ -9,13 +9,13 @@ from contextlib import contextmanager
 import click
 
 from kvstore.api.limits import LIST_LIMIT_MAX
+from kvstore.backends import prefixes
+from kvstore.backends.store import Store, Terms
 from kvstore.cli.choices import Choices
 from kvstore.cli.data.asking import ask, described, heed_only_the_flag, show_number, show_receipt
 from kvstore.cli.options import KEY, Command, asking_options, file_flag, file_option, option, reading_options
 from kvstore.cli.output import RowStream, show_fields, visible
 from kvstore.cli.progress import Progress
-from kvstore.client import prefixes
-from kvstore.client.store import Store, Terms
 
 QUIET_S = 0.5
 """What is over by then shows no progress."""

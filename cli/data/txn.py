@@ -13,12 +13,12 @@ import msgspec
 from msgspec.structs import replace
 
 from kvstore.api.limits import BATCH_BODY_BYTES_MAX
+from kvstore.backends.arguments import checked, checked_comparison
 from kvstore.cli.choices import Choices
 from kvstore.cli.data.asking import ask, described, fence_for, fence_of, fence_option, lifetime_of, version_of
 from kvstore.cli.data.value_files import read_file
 from kvstore.cli.options import Command, editing_options
 from kvstore.cli.output import show_rows, visible
-from kvstore.client.arguments import checked, checked_comparison
 from kvstore.errors import KvstoreError
 from kvstore.values import Compare, Get, GetSet, Incr, Step, Touch
 

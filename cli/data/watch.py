@@ -14,6 +14,7 @@ from contextlib import suppress
 import click
 
 from kvstore.api.paths import value_members
+from kvstore.backends.events import Event
 from kvstore.cli.choices import Choices
 from kvstore.cli.ending import run
 from kvstore.cli.errors import CommandFailed, ExitCode
@@ -21,8 +22,7 @@ from kvstore.cli.locking.command_process import CannotStart, CommandProcess, rea
 from kvstore.cli.opening import store_of
 from kvstore.cli.options import DURATION, Command, option, store_options
 from kvstore.cli.output import note, visible, wants_json
-from kvstore.client.asynchronous import AsyncClient
-from kvstore.client.events import Event
+from kvstore.client.async_client import AsyncClient
 
 GRACE_S = 5.0
 """The time between SIGTERM and SIGKILL for a command that still runs when the watch ends."""

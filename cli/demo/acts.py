@@ -23,7 +23,7 @@ from kvstore.local_cluster import HOST, plain_environment
 from kvstore.node_process import NodePlan, NodeProcess
 
 if TYPE_CHECKING:
-    from kvstore.client.asynchronous import AsyncClient
+    from kvstore.client.async_client import AsyncClient
     from kvstore.values import Receipt, Value
 
 

@@ -26,8 +26,8 @@ from kvstore.cli.output import json_text, note, visible
 from kvstore.local_cluster import Layout, LocalCluster, free_layout, plain_environment
 
 if TYPE_CHECKING:
-    from kvstore.client.asynchronous import AsyncClient
-    from kvstore.client.over_http.nodes import Nodes
+    from kvstore.backends.cluster.nodes import Nodes
+    from kvstore.client.async_client import AsyncClient
 
 CLAIMS = {
     "cluster": "Three processes make a cluster within seconds",
@@ -196,9 +196,9 @@ class Stage(LocalCluster):
         super().__init__(self.layout.plans(self.folder, plain_environment()), note)
 
     async def __aenter__(self) -> Stage:
-        from kvstore.client.asynchronous import AsyncClient  # noqa: PLC0415
-        from kvstore.client.over_http.nodes import Nodes  # noqa: PLC0415
-        from kvstore.client.over_http.store import HttpStore  # noqa: PLC0415
+        from kvstore.backends.cluster.nodes import Nodes  # noqa: PLC0415
+        from kvstore.backends.cluster.store import HttpStore  # noqa: PLC0415
+        from kvstore.client.async_client import AsyncClient  # noqa: PLC0415
 
         self.clients = {
             name: AsyncClient(HttpStore([url], timeout_s=REQUEST_TIMEOUT_S)) for name, url in self.urls.items()

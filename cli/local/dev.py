@@ -22,12 +22,12 @@ import click
 from kvstore.api.durations import seconds_of
 from kvstore.api.paths import CLUSTER
 from kvstore.api.text_files import shown_path
+from kvstore.backends.credentials import VARIABLES
 from kvstore.cli.cluster import is_member
 from kvstore.cli.ending import heed_signals, run
 from kvstore.cli.errors import CommandFailed, ExitCode
 from kvstore.cli.options import Decorated, NewPath, Read, option, variable_of
 from kvstore.cli.output import note
-from kvstore.client.credentials import VARIABLES
 from kvstore.cluster.runtime.workers import work_on_all
 from kvstore.local_cluster import (
     EXPLAIN_EVERY_S,

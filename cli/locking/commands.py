@@ -29,7 +29,7 @@ from kvstore.cli.output import show_fields, show_rows, visible
 from kvstore.errors import LockHeld
 
 if TYPE_CHECKING:
-    from kvstore.client.store import Store
+    from kvstore.backends.store import Store
     from kvstore.values import Decision, Holder, Lease, LockInfo
 
 _on_store = together([timeout_option, store_options])

@@ -25,17 +25,17 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from kvstore.api.durations import seconds_of
+from kvstore.backends.credentials import VARIABLES
 from kvstore.cli.choices import Choices
 from kvstore.cli.errors import CommandFailed, ExitCode
 from kvstore.cli.locking.command_process import CannotStart, CommandProcess, refuse_what_is_missing, take_signals
 from kvstore.cli.opening import store_of
 from kvstore.cli.options import DURATION, KEY, Command, Read, option, store_options, together, variable_of
 from kvstore.cli.output import note, visible
-from kvstore.client.credentials import VARIABLES
 from kvstore.errors import KvstoreError, LockHeld, LockLost, NotAllowed
 
 if TYPE_CHECKING:
-    from kvstore.client.locking import AsyncLock
+    from kvstore.client.locks import AsyncLock
 
 OWNER_BYTES_MAX = 256
 """More is refused by who keeps the lock."""
@@ -186,7 +186,7 @@ class LockRun:
 
     async def to_its_end(self) -> int:
         """The exit code. Raises CannotStart, CommandFailed, KvstoreError; CancelledError when a signal came first."""
-        from kvstore.client.asynchronous import AsyncClient  # noqa: PLC0415 - see cli/opening.py
+        from kvstore.client.async_client import AsyncClient  # noqa: PLC0415 - see cli/opening.py
 
         self._task = asyncio.current_task()
         taken = take_signals(self._heed)

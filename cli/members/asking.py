@@ -14,10 +14,10 @@ from typing import Any, TypeVar
 import msgspec
 
 from kvstore.api.paths import CLUSTER
+from kvstore.backends.cluster.nodes import Nodes, Request
+from kvstore.backends.cluster.responses import read
 from kvstore.cli.cluster import ANSWER_TIMEOUT_S, is_member
 from kvstore.cli.errors import CommandFailed, ExitCode
-from kvstore.client.over_http.answers import read
-from kvstore.client.over_http.nodes import Nodes, Request
 from kvstore.cluster.runtime.workers import work_on_all
 from kvstore.errors import KvstoreError, NoNodeReachable, ReadFailed, Unavailable
 

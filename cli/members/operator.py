@@ -9,13 +9,13 @@ from contextlib import suppress
 from typing import TypeVar
 
 from kvstore.api.paths import ABORT, CLUSTER, COMMIT, PLAN, PROGRESS, RECOVER
+from kvstore.backends.cluster.nodes import Nodes
 from kvstore.cli import ending
 from kvstore.cli.errors import CommandFailed, ExitCode
 from kvstore.cli.members.asking import Members
 from kvstore.cli.members.following import follow
 from kvstore.cli.members.showing import is_under_way, show_loss, show_plan, show_progress, show_staged
 from kvstore.cli.output import note
-from kvstore.client.over_http.nodes import Nodes
 from kvstore.cluster.rebalancing.outcomes import Loss, Plan, Progress
 from kvstore.errors import ConditionFailed, KvstoreError, NotAllowed, OutcomeUnknown
 

@@ -13,7 +13,7 @@ from kvstore.cluster.protocol.messages import INSPECTING_PROTOCOL
 from kvstore.errors import KvstoreError, NotAllowed
 
 if TYPE_CHECKING:
-    from kvstore.client.over_http.nodes import Nodes
+    from kvstore.backends.cluster.nodes import Nodes
 
 
 class Source:

@@ -36,7 +36,7 @@ from kvstore.errors import BadRequest, NoNodeReachable, NotAllowed, OutcomeUnkno
 
 if TYPE_CHECKING:
     from kvstore.cli.transfer.target_folder import TargetFolder
-    from kvstore.client.asynchronous import AsyncClient
+    from kvstore.client.async_client import AsyncClient
     from kvstore.values import Consistency
 
 CONCURRENCY = 16
@@ -130,7 +130,7 @@ def _transferred(
     routing: bool,
 ) -> Report:
     """The report of the work, with progress shown."""
-    from kvstore.client.asynchronous import AsyncClient  # noqa: PLC0415 - see cli/opening.py
+    from kvstore.client.async_client import AsyncClient  # noqa: PLC0415 - see cli/opening.py
 
     progress, began_s = Progress(verb), time.monotonic()
     # Whatever became of a put, the next try puts the same.

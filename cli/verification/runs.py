@@ -16,6 +16,9 @@ from msgspec import structs
 from kvstore.access.rights import Grant, Right, Rights
 from kvstore.api.addresses import kind_of, without_user
 from kvstore.api.paths import WHOAMI
+from kvstore.backends.cluster.nodes import LOOK_TIMEOUT_S, Nodes
+from kvstore.backends.cluster.requests import transaction_of
+from kvstore.backends.store import Terms
 from kvstore.cli.cluster import ask_each, nobody_among
 from kvstore.cli.ending import run
 from kvstore.cli.engines import troubles_of
@@ -23,9 +26,6 @@ from kvstore.cli.errors import CommandFailed, ExitCode
 from kvstore.cli.output import note, print_table
 from kvstore.cli.progress import Progress
 from kvstore.cli.verification.verdicts import judge_aloud, show_judgement
-from kvstore.client.over_http.nodes import LOOK_TIMEOUT_S, Nodes
-from kvstore.client.over_http.requests import transaction_of
-from kvstore.client.store import Terms
 from kvstore.client.stores import store_at
 from kvstore.errors import BadRequest, KvstoreError, NoNodeReachable, NotAllowed
 from kvstore.local_cluster import ClusterFailed

@@ -11,11 +11,11 @@ from msgspec.structs import replace
 
 from kvstore.api.paths import ACCEPT_PARTIAL, RESTORE, SNAPSHOTS
 from kvstore.api.snapshot_pages import Page, Settling
+from kvstore.backends.cluster.nodes import Nodes, Request
+from kvstore.backends.cluster.older_nodes import ask_past_older
+from kvstore.backends.cluster.responses import read
 from kvstore.backup.chain import entries_of
 from kvstore.backup.file import FRAME_BYTES, Backup, OnProgress, size_of
-from kvstore.client.over_http.answers import read
-from kvstore.client.over_http.nodes import Nodes, Request
-from kvstore.client.over_http.older_nodes import ask_past_older
 from kvstore.cluster.protocol.snapshot_entries import Entry
 from kvstore.cluster.runtime.workers import work_on_all
 from kvstore.cluster.snapshots.restore import ENTRIES_MAX, Part

@@ -19,7 +19,7 @@ import threading
 from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
 
-from kvstore.client.unpatched import unpatched
+from kvstore.backends.unpatched import unpatched
 from kvstore.errors import OutcomeUnknown
 
 Result = TypeVar("Result")

@@ -19,11 +19,11 @@ import weakref
 from collections.abc import Callable, Coroutine, Generator
 from typing import Any, Generic, TypeVar
 
-from kvstore.client.asynchronous import AsyncClient
+from kvstore.backends.store import Store
+from kvstore.backends.unpatched import is_patched
+from kvstore.client.async_client import AsyncClient
 from kvstore.client.background_loop import BackgroundLoop, closed_during_call
 from kvstore.client.keys import AsyncKeys
-from kvstore.client.store import Store
-from kvstore.client.unpatched import is_patched
 from kvstore.values import Consistency
 
 Result = TypeVar("Result")

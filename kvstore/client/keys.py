@@ -11,7 +11,7 @@ from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
 from kvstore.api.sessions import NEW, Versions
-from kvstore.client.arguments import (
+from kvstore.backends.arguments import (
     bytes_of,
     checked,
     checked_comparison,
@@ -23,8 +23,8 @@ from kvstore.client.arguments import (
     text_of,
     version_of,
 )
-from kvstore.client.store import Opened, Store, Terms
-from kvstore.client.updating import UPDATE_S, Change, Tries, as_one_of_several
+from kvstore.backends.store import Opened, Store, Terms
+from kvstore.client.update import UPDATE_S, Change, Tries, as_one_of_several
 from kvstore.errors import BadRequest, Exists, NotFound, ValueMismatch, VersionMismatch
 from kvstore.values import (
     Append,

@@ -10,8 +10,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from kvstore.api.addresses import kind_of, parse_endpoints, path_of, texts_of
-from kvstore.client.credentials import NOBODY, Credentials
-from kvstore.client.store import TIMEOUT_S, Store
+from kvstore.backends.credentials import NOBODY, Credentials
+from kvstore.backends.store import TIMEOUT_S, Store
 
 
 def store_at(
@@ -30,14 +30,14 @@ def store_at(
     """
     texts = texts_of(address)
     if kind_of(texts) == "file":
-        from kvstore.embedded.file_store import FileStore  # noqa: PLC0415 - only who opens a file pays for SQLite
+        from kvstore.backends.file.store import FileStore  # noqa: PLC0415 - only who opens a file pays for SQLite
 
         return FileStore(path_of(texts), timeout_s=timeout_s)
     if kind_of(texts) == "engine":
-        from kvstore.engines.store import EngineStore  # noqa: PLC0415 - likewise
+        from kvstore.backends.engines.store import EngineStore  # noqa: PLC0415 - likewise
 
         return EngineStore(texts, credentials, timeout_s, idempotent or may_repeat, is_patient)
-    from kvstore.client.over_http.store import HttpStore  # noqa: PLC0415 - a file needs no HTTP client
+    from kvstore.backends.cluster.store import HttpStore  # noqa: PLC0415 - a file needs no HTTP client
 
     return HttpStore(
         texts,
@@ -56,7 +56,7 @@ def members_of(address: str | Iterable[str], credentials: Credentials = NOBODY) 
     if kind_of(texts) == "file":
         return (f"file:{path_of(texts)}",)
     if kind_of(texts) == "engine":
-        from kvstore.engines.address import engine_at  # noqa: PLC0415
+        from kvstore.backends.engines.address import engine_at  # noqa: PLC0415
 
         return engine_at(texts, credentials)[1].of_each_member()
     return parse_endpoints(texts, credentials.scheme)

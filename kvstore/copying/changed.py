@@ -11,7 +11,7 @@ from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing, suppress
 from math import inf
 
-from kvstore.client.events import News
+from kvstore.backends.events import News
 from kvstore.cluster.runtime.tasks import Tasks, until
 from kvstore.copying.side import MAY_PASS, NO_PROBE, PAUSE_S, Side, is_probe
 from kvstore.errors import ReadTimedOut

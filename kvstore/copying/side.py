@@ -18,7 +18,7 @@ from typing import TypeVar
 
 from kvstore import errors
 from kvstore.api.limits import LIST_LIMIT_MAX, TTL_S_MIN
-from kvstore.client.store import Results, Store, Terms
+from kvstore.backends.store import Results, Store, Terms
 from kvstore.copying.pairs import Item, Pages, Pair
 from kvstore.errors import KvstoreError
 from kvstore.values import Delete, Entry, Get, Put, Value

@@ -17,10 +17,10 @@ from pathlib import Path
 from typing import Protocol
 
 from kvstore.api.addresses import kind_of, without_user
-from kvstore.client.asynchronous import AsyncClient
-from kvstore.client.credentials import NOBODY, Credentials
-from kvstore.client.over_http.nodes import Nodes
-from kvstore.client.over_http.store import HttpStore
+from kvstore.backends.cluster.nodes import Nodes
+from kvstore.backends.cluster.store import HttpStore
+from kvstore.backends.credentials import NOBODY, Credentials
+from kvstore.client.async_client import AsyncClient
 from kvstore.client.stores import store_at
 from kvstore.errors import KvstoreError
 from kvstore.local_cluster import ClusterFailed

@@ -24,7 +24,7 @@ from rich.console import Console
 from rich.table import Table
 
 from kvstore.api.paths import TOKENS
-from kvstore.client.credentials import Credentials
+from kvstore.backends.credentials import Credentials
 from kvstore.local_cluster import HOST
 from kvstore.tls.authority import Authority
 from loadtests.bench import scripts

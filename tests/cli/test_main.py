@@ -11,12 +11,12 @@ import pytest
 from click.shell_completion import BashComplete
 from click.testing import CliRunner
 
+from kvstore.backends.cluster.responses import error_of_fields
 from kvstore.cli import main as program
 from kvstore.cli.errors import CommandFailed, ExitCode, exit_code_of
 from kvstore.cli.local.dev import BASE_PORT_MAX, NODES_MAX
 from kvstore.cli.main import COMMANDS
 from kvstore.cli.options import DURATION, option
-from kvstore.client.over_http.answers import error_of_fields
 from kvstore.errors import NoNodeReachable, OutcomeUnknown
 from kvstore.http.answers import CODES
 from kvstore.local_cluster import Layout

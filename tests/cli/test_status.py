@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
+from kvstore.backends.cluster.nodes import Nodes
 from kvstore.cli.cluster import Sighting, ask_everybody, mixed_protocols, purges_held_back
-from kvstore.client.over_http.nodes import Nodes
 from kvstore.errors import NoNodeReachable
 
 

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from kvstore.backends.file.store import FileStore
 from kvstore.cli.errors import ExitCode
-from kvstore.embedded.file_store import FileStore
 from kvstore.errors import Unsupported
 from kvstore.verify.runs import WORKLOADS
 from kvstore.verify.workloads.needs import lacking

@@ -15,8 +15,8 @@ from typing import Any
 import pytest
 
 import kvstore
+from kvstore.backends.cluster import blocking
 from kvstore.cli.errors import ExitCode
-from kvstore.client.over_http import blocking
 from kvstore.tls.authority import Authority
 from tests.cluster.cli_runner import Cli
 from tests.cluster.harness import ClusterHarness, wait_until

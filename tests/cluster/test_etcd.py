@@ -18,10 +18,10 @@ from aiohttp.test_utils import RawTestServer
 
 import kvstore
 from kvstore import Client, Incr, Put
-from kvstore.client.credentials import NOBODY
+from kvstore.backends.credentials import NOBODY
+from kvstore.backends.engines.address import engine_at
+from kvstore.backends.engines.etcd import Etcd
 from kvstore.client.stores import store_at
-from kvstore.engines.address import engine_at
-from kvstore.engines.etcd import Etcd
 from kvstore.tls.authority import Authority
 from tests.cluster.etcd import EtcdCluster, coded
 from tests.cluster.harness import wait_until
@@ -47,7 +47,7 @@ def db(etcd: EtcdCluster) -> Iterator[Client]:
 @pytest.fixture
 def patient(monkeypatch: pytest.MonkeyPatch) -> None:
     """A refusal that follows a try which was given up is an unknown outcome: a slow machine must not make one."""
-    monkeypatch.setattr("kvstore.engines.calls.PATIENCE_S", 30)
+    monkeypatch.setattr("kvstore.backends.engines.calls.PATIENCE_S", 30)
 
 
 @pytest.mark.parametrize("texts", [["etcd://a,[::1]:9"], ["etcd://a/", "[::1]:9"], [" ETCD://A, etcd://[::1]:9\n"]])
@@ -134,7 +134,7 @@ def test_batches_share_leases_and_outlive_their_loss(etcd: EtcdCluster, db: Clie
 
 
 def test_a_listing_that_narrows_its_range_misses_nothing(db: Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvstore.engines.etcd.WALK_KEYS_MAX", 5)
+    monkeypatch.setattr("kvstore.backends.engines.etcd.WALK_KEYS_MAX", 5)
     keys = sorted(f"{prefix}{number}" for prefix in ("", "_", "a" * 300, "b/c/", "ÿ") for number in range(150))
     db.batch([Put(key, "", content_type="a/b") for key in keys])
     assert [(one.key, one.content_type) for one in db.list(values=True)] == [(key, "a/b") for key in keys]
@@ -150,7 +150,7 @@ def test_a_listing_stays_narrow_where_pages_end_with_its_ranges(db: Client, monk
         walked.append(int(answer.get("count", 0)))
         return answer
 
-    monkeypatch.setattr("kvstore.engines.etcd.WALK_KEYS_MAX", 16)
+    monkeypatch.setattr("kvstore.backends.engines.etcd.WALK_KEYS_MAX", 16)
     monkeypatch.setattr(Etcd, "_call", counting)
     after = None
     while page := [*db.list(after=after, limit=4)]:

@@ -105,10 +105,10 @@ def test_a_user_who_may_not_delete_an_expired_value_does_not_get_it(tmp_path: Pa
 def test_a_watch_reports_each_expiry_once_although_nobody_reads_the_key(
     etcd: EtcdCluster, db: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("kvstore.engines.expiry.TRACKED_MAX", 2)
-    monkeypatch.setattr("kvstore.engines.expiry.GRACE_MS", 0)
-    monkeypatch.setattr("kvstore.engines.expiry.POLL_S", 0)
-    monkeypatch.setattr("kvstore.engines.etcd.QUIET_S", 0.5)
+    monkeypatch.setattr("kvstore.backends.engines.expiry.TRACKED_MAX", 2)
+    monkeypatch.setattr("kvstore.backends.engines.expiry.GRACE_MS", 0)
+    monkeypatch.setattr("kvstore.backends.engines.expiry.POLL_S", 0)
+    monkeypatch.setattr("kvstore.backends.engines.etcd.QUIET_S", 0.5)
     versions = {key: put_with_long_lease(etcd, key, expires_in=0.5) for key in "abcde"}
     put_with_long_lease(etcd, "replaced", expires_in=0.5)
     db.put("replaced", "no ttl")

@@ -18,8 +18,8 @@ from aiohttp.test_utils import RawTestServer
 
 import kvstore
 from kvstore import Client, Get, Put
-from kvstore.client.credentials import NOBODY
-from kvstore.engines.address import engine_at
+from kvstore.backends.credentials import NOBODY
+from kvstore.backends.engines.address import engine_at
 from tests.cluster.etcd import EtcdCluster, coded
 from tests.contracts.stores.test_edits import held
 
@@ -119,7 +119,7 @@ async def test_a_large_backlog_of_changes_arrives_in_whole_revisions(etcd: EtcdC
 
 
 def test_no_lease_collects_many_keys(etcd: EtcdCluster, db: Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvstore.engines.leases.LEASE_KEYS_MAX", 5)
+    monkeypatch.setattr("kvstore.backends.engines.leases.LEASE_KEYS_MAX", 5)
     for number in range(30):
         db.put(f"single{number}", "")
     db.batch([Put(f"batch{number}", "", ttl=600) for number in range(30)])
@@ -149,7 +149,7 @@ def test_the_keys_of_earlier_releases_are_understood(
 
 
 def test_a_newer_layout_is_refused(etcd: EtcdCluster, db: Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvstore.engines.layout_version.RECHECK_S", 0)
+    monkeypatch.setattr("kvstore.backends.engines.layout_version.RECHECK_S", 0)
     db.put("k", "1")
     etcd.ask("kv/put", key=coded(FORMAT), value=coded('{"version":2,"more":true}'))
     before = stored(etcd)

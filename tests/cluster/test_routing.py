@@ -16,9 +16,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 import kvstore
-from kvstore.client.asynchronous import AsyncClient
-from kvstore.routing.route import Destination
-from kvstore.routing.table import LEARN_AFTER, Router, RoutingTable, decode_overview
+from kvstore.backends.cluster.routing.route import Destination
+from kvstore.backends.cluster.routing.table import LEARN_AFTER, Router, RoutingTable, decode_overview
+from kvstore.client.async_client import AsyncClient
 from tests.cluster.client import GOES_ON_WITHIN_S, Client, see_all
 from tests.cluster.harness import ClusterHarness, clean_environment, kvstore_command, wait_until
 from tests.kvstore.client.test_routing import has_learnt

@@ -6,8 +6,8 @@ import json
 
 import pytest
 
-from kvstore.routing.route import Destination
-from kvstore.routing.table import RoutingTable, decode_overview
+from kvstore.backends.cluster.routing.route import Destination
+from kvstore.backends.cluster.routing.table import RoutingTable, decode_overview
 from loadtests.answers import Answer, failure_name, lower_level
 from loadtests.nodes import AWAY_S, Nodes
 

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
-from kvstore.client.over_http.request_ids import Series
+from kvstore.backends.cluster.request_ids import Series
 from kvstore.cluster.coordination.driver import SWEEP_S
 from kvstore.cluster.model.consistency import Level, majority
 from kvstore.cluster.model.locks.outcomes import LockGranted, LockLost

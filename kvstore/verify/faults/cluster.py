@@ -20,7 +20,7 @@ import orjson
 
 from kvstore.api.addresses import Address
 from kvstore.api.paths import CLUSTER
-from kvstore.client.over_http.nodes import Nodes, Request
+from kvstore.backends.cluster.nodes import Nodes, Request
 from kvstore.errors import KvstoreError
 from kvstore.local_cluster import HOST, PROXIED_PORT_OFFSET, ClusterFailed, LocalCluster, free_layout, plain_environment
 from kvstore.node_process import NodePlan, dying_with

@@ -14,8 +14,8 @@ from functools import partial
 from typing import Any
 
 from kvstore.api.paths import LIVE
-from kvstore.client.asynchronous import AsyncClient
-from kvstore.client.over_http.nodes import Request
+from kvstore.backends.cluster.nodes import Request
+from kvstore.client.async_client import AsyncClient
 from kvstore.errors import KvstoreError, OutcomeUnknown
 from kvstore.values import Append, Incr, Value, Written
 from kvstore.verify.history import Kind

@@ -14,7 +14,7 @@ from collections.abc import Mapping
 from functools import partial
 from typing import Any
 
-from kvstore.client.asynchronous import AsyncClient
+from kvstore.client.async_client import AsyncClient
 from kvstore.errors import Exists, KvstoreError, VersionMismatch
 from kvstore.values import Consistency, Value, Written
 from kvstore.verify.history import Kind

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 
-from kvstore.client.asynchronous import AsyncClient
-from kvstore.client.store import Store
+from kvstore.backends.store import Store
+from kvstore.client.async_client import AsyncClient
 from kvstore.errors import KvstoreError, NotAllowed, Unsupported
 from kvstore.values import Append, Incr
 

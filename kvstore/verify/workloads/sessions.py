@@ -7,8 +7,8 @@ from typing import Any
 
 from kvstore.api.paths import key_path
 from kvstore.api.sessions import HEADER, NEW
-from kvstore.client.asynchronous import AsyncClient
-from kvstore.client.over_http.nodes import Nodes, Request
+from kvstore.backends.cluster.nodes import Nodes, Request
+from kvstore.client.async_client import AsyncClient
 from kvstore.errors import KvstoreError
 from kvstore.values import Consistency
 from kvstore.verify.checkers.sessions import MONOTONIC_READS, READ_YOUR_WRITES

@@ -17,8 +17,8 @@ import aiohttp
 import orjson
 
 from kvstore.api.paths import EVENT_STREAM, WATCH
-from kvstore.client.over_http.nodes import Nodes
-from kvstore.client.over_http.watching import SILENCE_S
+from kvstore.backends.cluster.nodes import Nodes
+from kvstore.backends.cluster.watch import SILENCE_S
 from kvstore.errors import ConditionFailed, KvstoreError, NotApplied
 from kvstore.values import Compare, Put, Value
 from kvstore.verify.history import Kind

@@ -23,9 +23,9 @@ from dataclasses import dataclass, field
 from itertools import count
 from typing import Any, Generic, TypeVar
 
-from kvstore.client.asynchronous import AsyncClient
-from kvstore.client.credentials import NOBODY, Credentials
-from kvstore.client.over_http.nodes import Nodes
+from kvstore.backends.cluster.nodes import Nodes
+from kvstore.backends.credentials import NOBODY, Credentials
+from kvstore.client.async_client import AsyncClient
 from kvstore.client.stores import store_at
 from kvstore.errors import ConditionFailed, KvstoreError, LockHeld, LockLost, NotApplied, OutcomeUnknown
 from kvstore.values import Consistency

@@ -9,7 +9,7 @@ import pytest
 import kvstore
 from kvstore import Delete, Fence, Get, Put
 from kvstore.api.limits import VALUE_BYTES_MAX
-from kvstore.client.asynchronous import AsyncClient
+from kvstore.client.async_client import AsyncClient
 
 
 @pytest.fixture

@@ -11,7 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 import kvstore
-from kvstore.client.over_http import locks as http_locks
+from kvstore.backends.cluster import locks as http_locks
 from tests.cluster.waiting import until
 from tests.contracts.stores.test_locks import in_line
 

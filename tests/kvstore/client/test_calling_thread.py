@@ -13,8 +13,8 @@ import pytest
 
 import kvstore
 from kvstore.api import request_ids
+from kvstore.backends.cluster import blocking, known_addresses
 from kvstore.client import background_loop
-from kvstore.client.over_http import blocking, known_addresses
 from tests.kvstore.client import test_facade
 from tests.kvstore.client.misbehaving import VALUE, WRITTEN, HangsUp, KeepsSilent, Node, Says, nodes, problem
 

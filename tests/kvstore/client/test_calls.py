@@ -12,9 +12,9 @@ import pytest
 
 import kvstore
 from kvstore.api.durations import seconds_of
-from kvstore.client.asynchronous import AsyncClient
-from kvstore.client.over_http import attempts, retry_policy
-from kvstore.client.over_http import nodes as asking
+from kvstore.backends.cluster import attempts, retry_policy
+from kvstore.backends.cluster import nodes as asking
+from kvstore.client.async_client import AsyncClient
 from kvstore.errors import KvstoreError
 from tests.kvstore.client.misbehaving import (
     GRANTED,

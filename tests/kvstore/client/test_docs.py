@@ -10,7 +10,8 @@ from typing import Any
 import pytest
 
 import kvstore
-from kvstore.client import locking, store
+from kvstore.backends import store
+from kvstore.client import locks
 from tests.cluster.harness import ClusterHarness
 
 PAGE = Path(__file__).parents[3] / "docs" / "client.md"
@@ -63,7 +64,7 @@ def test_times_are_those_of_the_code() -> None:
     page = PAGE.read_text("utf-8")
     assert f"timeout={store.TIMEOUT_S}" in page
     assert f"waits up to {store.WAIT_S_MAX / 60:g} minutes" in page
-    assert inspect.signature(locking.AsyncHold).parameters["permits"].default == 1
+    assert inspect.signature(locks.AsyncHold).parameters["permits"].default == 1
 
 
 def _is_leaf(name: str) -> bool:

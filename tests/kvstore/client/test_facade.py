@@ -19,7 +19,7 @@ from pathlib import Path
 import pytest
 
 import kvstore
-from kvstore.client.over_http.store import HttpStore
+from kvstore.backends.cluster.store import HttpStore
 from tests.kvstore.client.misbehaving import (
     GRANTED,
     UNAVAILABLE,

@@ -12,7 +12,7 @@ import pytest
 
 import kvstore
 from kvstore.api.durations import seconds_of
-from kvstore.client.over_http import retry_policy
+from kvstore.backends.cluster import retry_policy
 from tests.cluster.waiting import until
 from tests.kvstore.client.misbehaving import KeepsSilent, Node, Says, nodes, problem
 
@@ -51,7 +51,7 @@ async def test_a_refusal_ends_an_unlimited_wait():
 
 
 async def test_the_token_of_a_cancelled_request_is_released_once_the_cluster_can_do_so(monkeypatch):
-    monkeypatch.setattr("kvstore.client.over_http.locks.GIVE_BACK_S", 0.2)
+    monkeypatch.setattr("kvstore.backends.cluster.locks.GIVE_BACK_S", 0.2)
     node = Node(KeepsSilent(), *[UNAVAILABLE] * 4, RELEASED)
     async with nodes(node) as urls, kvstore.connect(urls) as client:
         waiter = asyncio.create_task(client.lock("l", ttl=600).acquire())

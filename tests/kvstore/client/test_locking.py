@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 import kvstore
-from kvstore.client.asynchronous import AsyncClient
+from kvstore.client.async_client import AsyncClient
 from kvstore.errors import KvstoreError, LockLost, OutcomeUnknown, Unavailable
 from kvstore.values import Lease, LockInfo, Put
 

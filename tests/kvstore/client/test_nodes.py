@@ -15,10 +15,10 @@ import pytest
 
 from kvstore.api.durations import duration_text
 from kvstore.api.paths import LIVE, key_path
-from kvstore.client.over_http import attempts, connections
-from kvstore.client.over_http.connections import NodeAnswer
-from kvstore.client.over_http.nodes import Nodes, Request
-from kvstore.client.over_http.signs_of_life import SignsOfLife
+from kvstore.backends.cluster import attempts, connections
+from kvstore.backends.cluster.connections import NodeAnswer
+from kvstore.backends.cluster.liveness_probe import SignsOfLife
+from kvstore.backends.cluster.nodes import Nodes, Request
 from kvstore.errors import KvstoreError, NoNodeReachable, OutcomeUnknown, ReadFailed, ReadTimedOut
 
 NOBODY = "http://127.0.0.1:1"

@@ -8,7 +8,7 @@ import pytest
 
 import kvstore
 from kvstore.api.durations import seconds_of
-from kvstore.client.over_http import attempts
+from kvstore.backends.cluster import attempts
 from tests.kvstore.client.misbehaving import (
     UNAVAILABLE,
     UNKNOWN,

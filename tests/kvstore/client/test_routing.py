@@ -10,11 +10,11 @@ from typing import Any
 import pytest
 
 import kvstore
-from kvstore.client.asynchronous import AsyncClient
-from kvstore.client.over_http.nodes import Nodes, Request
+from kvstore.backends.cluster.nodes import Nodes, Request
+from kvstore.backends.cluster.routing.table import LEARN_AFTER
+from kvstore.client.async_client import AsyncClient
 from kvstore.cluster.model.locks.state import lock_key
 from kvstore.cluster.model.placement import replica_set
-from kvstore.routing.table import LEARN_AFTER
 from kvstore.storage.keyspace import partition_of
 from tests.kvstore.client.misbehaving import (
     GRANTED,

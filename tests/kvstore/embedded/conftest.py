@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.client.asynchronous import AsyncClient
+from kvstore.backends.file.store import FileStore
+from kvstore.client.async_client import AsyncClient
 from kvstore.cluster.runtime.clock import SystemClock
-from kvstore.embedded.file_store import FileStore
 
 Opened = Callable[[], Awaitable[AsyncClient]]
 

@@ -13,8 +13,8 @@ from contextlib import closing
 import pytest
 
 import kvstore
-from kvstore.client.facade import Client
-from kvstore.embedded.file_store import FileStore
+from kvstore.backends.file.store import FileStore
+from kvstore.client.sync_client import Client
 from kvstore.storage.shared_file import direct
 from kvstore.storage.shared_file.filesystem_check import has_reliable_ctime
 

@@ -15,7 +15,7 @@ import pytest
 
 import kvstore
 from kvstore import Get
-from kvstore.client.asynchronous import AsyncClient
+from kvstore.client.async_client import AsyncClient
 from tests.kvstore.embedded.conftest import Opened, ShiftedClock
 
 

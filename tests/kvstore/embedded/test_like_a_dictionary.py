@@ -13,8 +13,8 @@ from hypothesis import strategies as st
 
 import kvstore
 from kvstore import Delete, Get, Put
-from kvstore.client.asynchronous import AsyncClient
-from kvstore.embedded.file_store import FileStore
+from kvstore.backends.file.store import FileStore
+from kvstore.client.async_client import AsyncClient
 from tests.kvstore.embedded.conftest import ShiftedClock
 
 KEYS = st.sampled_from(["a", "b", "a/1", "ä", "\U0010ffff", "z" * 1_024])

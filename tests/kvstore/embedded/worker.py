@@ -24,9 +24,9 @@ from pathlib import Path
 from typing import Any
 
 import kvstore
+from kvstore.backends.file.register import FileRegister
+from kvstore.backends.file.transaction_runner import Attempts
 from kvstore.cluster.runtime.clock import SystemClock
-from kvstore.embedded.attempts import Attempts
-from kvstore.embedded.file_register import FileRegister
 from kvstore.storage.shared_file.file import SharedFile
 
 LOCK, COUNTER = "the lock", "counter"

@@ -7,9 +7,9 @@ from random import Random
 
 import msgspec
 
+from kvstore.backends.cluster.routing.route import Destination
+from kvstore.backends.cluster.routing.table import LEARN_AFTER, LOOK_AGAIN_S, LOOK_EVERY_S, SPREAD, Router
 from kvstore.cluster.membership.topology import form
-from kvstore.routing.route import Destination
-from kvstore.routing.table import LEARN_AFTER, LOOK_AGAIN_S, LOOK_EVERY_S, SPREAD, Router
 from tests.kvstore.routing.test_table import overview
 
 NAMES = ("n1", "n2", "n3")

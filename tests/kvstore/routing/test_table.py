@@ -11,12 +11,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvstore.api.paths import key_path
+from kvstore.backends.cluster.routing.route import Destination, route_of
+from kvstore.backends.cluster.routing.table import MemberTold, Overview, RoutingTable, decode_overview
 from kvstore.cluster.membership.health import Bar, Fitness, Roster
 from kvstore.cluster.membership.topology import Topology, form
 from kvstore.cluster.model.locks.state import lock_key
 from kvstore.cluster.model.locks.vote import vote_key
-from kvstore.routing.route import Destination, route_of
-from kvstore.routing.table import MemberTold, Overview, RoutingTable, decode_overview
 
 NAMES = [f"n{number}" for number in range(1, 8)]
 FENCE = {"KV-Fence": "l=1"}

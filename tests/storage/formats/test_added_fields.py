@@ -8,9 +8,9 @@ from pathlib import Path
 from msgspec import json, msgpack
 
 from kvstore.api.idempotency.fingerprints import Fingerprints
+from kvstore.backends.engines.idempotency import _Kept
+from kvstore.backends.file import idempotency
 from kvstore.cluster.protocol.disk_full import REGISTER
-from kvstore.embedded import repeats
-from kvstore.engines.marks import _Kept
 from kvstore.http.repeats import _Note
 from kvstore.storage.engine import Batch
 from kvstore.storage.shared_file.file import SharedFile
@@ -32,7 +32,7 @@ def test_the_idempotency_record_on_etcd_is_read_as_it_was_written() -> None:
 def test_a_file_stores_the_versioned_fingerprint_in_a_second_register(tmp_path: Path) -> None:
     file = SharedFile(tmp_path / "file.db")
     try:
-        file.write(lambda writing: repeats.once("order-7", Fingerprints(b"v", b"l"), lambda *_: [7], writing, 0))
+        file.write(lambda writing: idempotency.once("order-7", Fingerprints(b"v", b"l"), lambda *_: [7], writing, 0))
         stored = dict(file.read(lambda reading: reading.registers(REGISTER + b"answer/", REGISTER + b"answer0", 10)))
     finally:
         file.close()

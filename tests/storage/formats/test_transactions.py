@@ -7,7 +7,8 @@ from pathlib import Path
 
 from kvstore.api.paths import RANDOM_KEY
 from kvstore.api.sessions import Versions
-from kvstore.client.facade import Client
+from kvstore.backends.file.store import FileStore
+from kvstore.client.sync_client import Client
 from kvstore.cluster.link.frames import Replies, Requests, decode_replies, decode_requests
 from kvstore.cluster.model import operations
 from kvstore.cluster.model.requests import Fence
@@ -16,7 +17,6 @@ from kvstore.cluster.protocol import watch_messages as watch
 from kvstore.cluster.protocol.messages import AskRunning, Forward, Forwarded, Running
 from kvstore.cluster.runtime.clock import SystemClock
 from kvstore.cluster.transactions.priority_lock import PRECEDENCE
-from kvstore.embedded.file_store import FileStore
 from kvstore.storage.ballot import unix_ms_of
 from kvstore.storage.record import Record
 

@@ -1,0 +1,170 @@
+"""Sends the requests that the plain connections in pipeline.py cannot send.
+
+These are streams, requests to etcd, requests to a proxy that asks for a user name and a password, and requests with
+header values that are not printable ASCII. The errors are those that connections.py describes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import weakref
+from collections.abc import Mapping
+from contextlib import AbstractAsyncContextManager
+from io import BytesIO
+from typing import TYPE_CHECKING
+
+import aiohttp
+from yarl import URL
+
+from kvstore.api.shared_calls import Call
+from kvstore.backends.cluster.connections import (
+    CLOSED_AT_ONCE,
+    KEPT_S,
+    LAST_WORD_S,
+    NO_HTTP,
+    NodeAnswer,
+    is_unusable,
+    kept_alive_socket,
+    lost,
+    not_connected,
+)
+from kvstore.backends.credentials import Credentials
+from kvstore.backends.tls_errors import tls_fault
+from kvstore.errors import NoNodeReachable
+
+if TYPE_CHECKING:
+    from aiohttp.client_reqrep import ClientRequest
+    from aiohttp.connector import Connection
+    from aiohttp.tracing import Trace
+
+_ends: weakref.WeakKeyDictionary[ClientRequest, asyncio.Future[None]] = weakref.WeakKeyDictionary()
+"""The futures that complete when a TLS connection closes, by the first request on that connection."""
+
+
+class AiohttpSession:
+    """An aiohttp session that never sends a request twice. Create and use it on one event loop."""
+
+    def __init__(self, credentials: Credentials) -> None:
+        self._credentials = credentials
+        self._session = aiohttp.ClientSession(
+            connector=_Connector(), cookie_jar=aiohttp.DummyCookieJar(), auto_decompress=False, middlewares=(_once,)
+        )
+
+    async def ask(self, endpoint: str, url: str, call: Call, timeout_s: float, connect_s: float) -> NodeAnswer:
+        """Send one request. url is the endpoint with its user name and password. Raises TimeoutError, KvstoreError."""
+        limits = aiohttp.ClientTimeout(total=timeout_s, sock_connect=connect_s)
+        try:
+            async with self.request(call.method, url + call.target, limits, call.headers, call.body) as response:
+                return NodeAnswer(response.status, response.headers, await response.read(), endpoint)
+        except TimeoutError:  # Some of these are ClientErrors too.
+            raise
+        except aiohttp.ClientError as error:
+            raise lost(call.method, str(error) or type(error).__name__) from error
+
+    def request(
+        self, method: str, url: str, limits: aiohttp.ClientTimeout, headers: Mapping[str, str], body: bytes | BytesIO
+    ) -> AbstractAsyncContextManager[aiohttp.ClientResponse]:
+        """Send one request, and leave reading the response to the caller. This also raises aiohttp's errors."""
+        return self._session.request(
+            method,
+            URL(url, encoded=True),
+            headers=headers,
+            ssl=self._credentials.context() if url.startswith("https:") else True,
+            data=body or None,
+            timeout=limits,
+            allow_redirects=False,
+        )
+
+    async def close(self) -> None:
+        """Close the connections. Requests in progress fail."""
+        await self._session.close()
+
+    def close_without_loop(self) -> None:
+        """Close the connections when their event loop no longer runs."""
+        if (connector := self._session.connector) is not None:
+            self._session.detach()
+            connector.__exit__()
+
+
+async def _once(request: aiohttp.ClientRequest, handler: aiohttp.ClientHandlerType) -> aiohttp.ClientResponse:
+    """Keeps aiohttp from sending a PUT or DELETE a second time when a kept-alive connection breaks under it."""
+    try:
+        return await handler(request)
+    except aiohttp.ClientSSLError as error:
+        raise not_connected(error.__cause__ or error, _endpoint_of(request.url)) from error
+    except aiohttp.ClientConnectorError as error:
+        raise not_connected(error.os_error, _endpoint_of(request.url)) from error
+    except aiohttp.ConnectionTimeoutError as error:
+        raise not_connected(error, _endpoint_of(request.url)) from error
+    except TimeoutError:  # an OSError too, but ask() knows the time that was given
+        raise
+    except aiohttp.ClientResponseError as error:
+        raise lost(request.method, NO_HTTP) from error
+    except (aiohttp.ClientError, OSError) as error:
+        if fault := tls_fault(error) or await _alert_after(request):
+            raise NoNodeReachable(fault, is_lasting=True) from error
+        raise lost(request.method, str(error) or type(error).__name__) from error
+
+
+def _endpoint_of(url: URL) -> str:
+    port = "" if url.explicit_port is None else f":{url.explicit_port}"
+    return f"{url.scheme}://{url.host_subcomponent}{port}"
+
+
+async def _alert_after(request: ClientRequest) -> str | None:
+    """Why TLS was refused, where all that aiohttp tells is that a body could not be written."""
+    if (end := _ends.get(request)) is None:
+        return None
+    await asyncio.wait([end], timeout=LAST_WORD_S)
+    return tls_fault(end.exception()) if end.done() and not end.cancelled() else None
+
+
+class _Connector(aiohttp.TCPConnector):
+    """Makes connections, and keeps them for a while."""
+
+    def __init__(self) -> None:
+        super().__init__(limit=0, keepalive_timeout=KEPT_S, socket_factory=self._new_socket)
+        self._unused: set[int] = set()
+        """Sockets, by their numbers, that nothing was sent on yet."""
+
+    async def connect(self, req: ClientRequest, traces: list[Trace], timeout: aiohttp.ClientTimeout) -> Connection:
+        """A connection whose other end is there, as far as this end can know. Raises NoNodeReachable."""
+        while True:
+            try:
+                connection = await super().connect(req, traces, timeout)
+            except RuntimeError as error:  # the interpreter is about to end, and looks up no names any more
+                raise NoNodeReachable(str(error)) from error
+            if connection.transport is None or connection.transport.is_closing():
+                raise await _hung_up(connection)
+            number = connection.transport.get_extra_info("socket").fileno()
+            is_new = number in self._unused
+            self._unused.discard(number)
+            # A peer that sends data before the first request is not a node, and the error says so.
+            if not is_unusable(number, is_new):
+                if is_new and req.is_ssl() and connection.protocol is not None and (end := connection.protocol.closed):
+                    end.add_done_callback(lambda done: done.cancelled() or done.exception())  # or asyncio logs it
+                    _ends[req] = end
+                return connection
+            if is_new:
+                raise await _hung_up(connection)
+            connection.close()
+
+    def _new_socket(self, address: aiohttp.AddrInfoType) -> socket.socket:
+        made = kept_alive_socket(address)
+        self._unused.add(made.fileno())
+        return made
+
+
+async def _hung_up(connection: Connection) -> NoNodeReachable:
+    """Explain why the peer closed a new connection. Its last bytes may be a TLS alert with the reason."""
+    assert connection.protocol is not None
+    try:
+        async with asyncio.timeout(LAST_WORD_S):
+            await connection.protocol.read()
+    except (aiohttp.ClientError, aiohttp.EofStream, OSError) as error:
+        if fault := tls_fault(error):
+            return NoNodeReachable(fault, is_lasting=True)
+    finally:
+        connection.close()
+    return NoNodeReachable(CLOSED_AT_ONCE, is_there=True)

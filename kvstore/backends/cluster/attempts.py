@@ -1,0 +1,375 @@
+"""Sends the attempts of one request, until a response is final or the deadline has passed.
+
+retry_policy.py decides what may follow a failure. This module handles nodes that are silent:
+
+- A read goes to the next node too after a moment, and the first response counts.
+- A wait for a lock does the same once its node may be down. Each attempt has its own lock token, and a token whose
+  response was lost is released.
+- Any other write waits for as long as its node responds to probes (signs_of_life.py). If there are several nodes, it is
+  only sent to one that has just responded and is not shutting down.
+
+If a node cannot accept an idempotency key that the client chose itself, the write goes to that node without one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import secrets
+from collections.abc import Sequence
+
+from kvstore.api import request_ids
+from kvstore.api.paths import APPEND, BATCH, COUNT, GETSET, INCR, KEYS, LISTING, LOCKS, TOUCH, TXN
+from kvstore.api.shared_calls import Call
+from kvstore.backends.cluster.blocking import BlockingExchange
+from kvstore.backends.cluster.calls import build_call
+from kvstore.backends.cluster.connections import NodeAnswer
+from kvstore.backends.cluster.liveness_probe import QUIET_S
+from kvstore.backends.cluster.node_pool import MISDIRECTED, NodePool
+from kvstore.backends.cluster.node_request import Request
+from kvstore.backends.cluster.pipeline import Exchange, Pending
+from kvstore.backends.cluster.request_ids import Issued
+from kvstore.backends.cluster.responses import error_of_fields, fields_of
+from kvstore.backends.cluster.retry_policy import LEFT_S_MIN, RetryPolicy, refuses_key
+from kvstore.errors import KvstoreError, LockHeld, NoNodeReachable, NotApplied, OutcomeUnknown, ReadTimedOut
+
+IN_LINE_S = 1.0
+"""If a wait for a lock breaks off sooner than this, it does not prove that a node had queued it."""
+GIVE_BACK_S = 2.0
+"""The timeout for releasing a lock that a lost attempt may have acquired. If that fails, its lease expires anyway."""
+PLAIN_S = 2.0
+"""For this long, a node that refused an optional idempotency key gets none with that kind of write."""
+PAGE_QUIET_S = 2.0
+"""For this long, a page with a long timeout is requested from one node only, so that busy nodes do not repeat work."""
+QUICK_TIMEOUT_S_MIN = 0.5
+"""A pipelined request has no timer of its own at first, so it needs this much time."""
+CLOCK_PROBE_SHARE = 0.25
+"""The share of its remaining time for which a write waits to learn the cluster's clock."""
+NEW_TOKEN = "KV-New-Token"
+_SHORT_REQUESTS = (KEYS, INCR, APPEND, TOUCH, GETSET, TXN, LOCKS)
+
+log = logging.getLogger("kvstore.client")
+
+
+class Attempts:
+    """The attempts of one request."""
+
+    def __init__(self, pool: NodePool, request: Request, timeout_s: float) -> None:
+        self._pool, self._request, self._timeout_s = pool, request, timeout_s
+        self._now_s = pool.loop.time
+        self._policy = policy = RetryPolicy(pool, request, timeout_s)
+        self.end_s = policy.end_s
+        self._authorization = pool.connections.credentials.headers() if policy.key else {}
+        """Idempotency keys belong to a token. A retry with a token that was renewed meanwhile would apply again."""
+        self._route = pool.route_of(request)
+        self._may_have_id = request.may_have_id and request.is_key_optional
+        self._id: Issued | None = None
+        self._tokens = {} if request.lock_tokens is None else request.lock_tokens
+        self.starts_on_loop = self._is_on_loop = asyncio._get_running_loop() is pool.loop  # noqa: SLF001
+        """False if a synchronous caller runs this coroutine on its own thread, until the coroutine first suspends."""
+        self._begun: Exchange | BlockingExchange | None = None
+        """The first attempt, if _try_quickly() has left it unfinished."""
+
+    def unsent(self, error: NotApplied) -> KvstoreError:
+        """Return the error to raise if this request cannot be started."""
+        return self._policy.unsent(error)
+
+    async def run(self) -> NodeAnswer:
+        """Try until there is a final response, or no time is left."""
+        is_known = True
+        try:
+            if (answer := await self._try_quickly()) is not None:
+                return answer
+            if not self._is_on_loop:
+                await asyncio.sleep(0)  # The calling thread hands this coroutine to the event loop here.
+                self._is_on_loop = True
+            return await self._run()
+        except OutcomeUnknown:
+            is_known = False
+            raise
+        finally:
+            if self._begun is not None:
+                self._begun.abandon()
+            if self._id is not None:
+                self._pool.ids.finish(self._id, is_known=is_known)
+
+    async def _try_quickly(self) -> NodeAnswer | None:
+        """Make the first attempt without a task or a timer, if its node is known to be healthy.
+
+        Return None if _run() has to go on: with another attempt, or with this one because it is slow. For a lock, this
+        attempt does not wait, so it can go to the lock's primary and share a request with other calls.
+        """
+        request, pool, policy = self._request, self._pool, self._policy
+        if request.only is not None or self._timeout_s < QUICK_TIMEOUT_S_MIN:
+            return None
+        route, end_s = self._route, policy.end_of_attempt_s()
+        if request.wait_s > 0:
+            if pool.is_contended(request.path):
+                return None
+            route, end_s = pool.route_of(request, may_wait=False), self._now_s() + self._timeout_s - LEFT_S_MIN
+        endpoint = pool.first(route)
+        if not self._may_pipeline(endpoint) or endpoint in pool.stopping or policy.patience_s() < QUICK_TIMEOUT_S_MIN:
+            return None
+        if not request.is_read and not self._may_write_at_once(endpoint):
+            return None
+        token = self._new_token()
+        call = self._call(endpoint, token, end_s)
+        if self._is_on_loop:
+            self._begun = pool.pipeline.send(endpoint, call)
+            result = await self._begun.result
+        elif (connection := pool.blocking.take(endpoint)) is not None:
+            self._begun = BlockingExchange(pool.blocking, connection, call)
+            result = self._begun.send_and_wait()
+        else:
+            self._tokens.pop(token, None)
+            return None
+        if not isinstance(result, NodeAnswer) or (token and result.status >= 400):
+            return None  # _attempt() handles the failures of a lock request.
+        self._begun = None
+        pool.answered(result)
+        if result.status >= 400:
+            self._note_failure(endpoint, self._error_of(result), result)
+            return None
+        if token:
+            self._tokens[token] = result
+        return result
+
+    def _new_token(self) -> str:
+        """Return the lock token for the next attempt, or "" if the request acquires no lock."""
+        return "" if self._request.lock_tokens is None else secrets.token_hex(24)
+
+    def _may_write_at_once(self, endpoint: str) -> bool:
+        """Return True if a write to this endpoint needs no probe first."""
+        pool = self._pool
+        if pool.plain_until_s:
+            return False
+        if pool.life.was_just_heard(endpoint):
+            return True
+        return len(pool.endpoints) == 1 and not self._needs_clock(endpoint)
+
+    def _needs_clock(self, endpoint: str) -> bool:
+        """Return True if this write could have a request id, but the client does not know the cluster's time."""
+        wants_id = self._may_have_id and self._id is None and self._policy.key and not self._policy.was_lost
+        return bool(wants_id) and self._pool.ids.needs_time(endpoint)
+
+    async def _run(self) -> NodeAnswer:
+        request, policy = self._request, self._policy
+        while True:
+            now_s = self._now_s()
+            endpoints = self._pool.in_order(self._route) if request.only is None else [request.only]
+            ready = [endpoint for endpoint in endpoints if policy.not_before_s.get(endpoint, 0.0) <= now_s]
+            if self._begun is not None:
+                ready.sort(key=self._begun.endpoint.__ne__)
+            if not ready:
+                await self._pause(min(policy.not_before_s.values()) - now_s)
+                continue
+            if self._begun is None and not policy.has_time_for_attempt():
+                raise policy.final_error()
+            may_overlap = (request.is_read or request.wait_s > 0) and len(ready) > 1
+            answer = await (self._attempt_in_parallel(ready) if may_overlap else self._attempt(ready[0]))
+            if answer is not None:
+                return answer
+
+    async def _pause(self, pause_s: float) -> None:
+        if pause_s + LEFT_S_MIN > self._policy.patience_s():
+            raise self._policy.final_error()
+        log.info("trying again: %s", self._policy.error)
+        await asyncio.sleep(pause_s)
+
+    async def _attempt_in_parallel(self, endpoints: Sequence[str]) -> NodeAnswer | None:
+        """Add an attempt at the next endpoint whenever the last is silent. Return the first final response, or None."""
+        begun: list[asyncio.Task[NodeAnswer | None]] = []
+        asked: set[asyncio.Future[NodeAnswer | None]] = set()
+        is_bulk = self._request.path in (LISTING, COUNT) and self._timeout_s >= 10 * PAGE_QUIET_S
+        quiet_s = PAGE_QUIET_S if is_bulk else QUIET_S
+        unasked = iter(endpoints)
+        newest = next(unasked, None)
+        try:
+            while newest is not None or asked:
+                silence: asyncio.Future[NodeAnswer | None] = asyncio.get_running_loop().create_future()
+                if newest is not None:
+                    begun.append(asyncio.create_task(self._attempt(newest, silence)))  # noqa: TID251 - `begun` holds it
+                    asked.add(begun[-1])
+                following = next(unasked, None)
+                patience_s = quiet_s if self._request.is_read and following is not None else None
+                heard_of = asked if following is None else asked | {silence}
+                done, left = await asyncio.wait(heard_of, timeout=patience_s, return_when=asyncio.FIRST_COMPLETED)
+                asked = left - {silence}
+                for one in done:
+                    if (answer := one.result()) is not None:
+                        return answer
+                if newest is not None and done <= {silence}:
+                    self._pool.pass_over(newest)
+                newest = following
+        finally:
+            for task in begun:
+                task.cancel()
+            await asyncio.gather(*begun, return_exceptions=True)
+        return None
+
+    async def _attempt(
+        self, endpoint: str, silence: asyncio.Future[NodeAnswer | None] | None = None
+    ) -> NodeAnswer | None:
+        """Return the final response, or None if another attempt may follow. Raises the error that ends the request.
+
+        `silence` is resolved when a wait for a lock should start at another node too.
+        """
+        request, policy, began_s = self._request, self._policy, self._now_s()
+        token = self._new_token() if self._begun is None else self._begun.call.headers.get(NEW_TOKEN, "")
+        tokens, has_not_waited = self._tokens, self._begun is not None and request.wait_s > 0
+        if not policy.was_lost and self._begun is None:
+            is_plain = request.is_key_optional and began_s < self._pool.plain_until_s.get(self._kind(endpoint), 0.0)
+            policy.key = None if is_plain else request.idempotency_key
+        answer = None
+        try:
+            answer = await self._exchange(endpoint, token, silence)
+            self._pool.answered(answer)
+            if answer.status < 400:
+                if token:
+                    tokens[token] = answer
+                return answer
+            error = self._error_of(answer)
+        except KvstoreError as raised:
+            error = self._unanswered(endpoint, raised)
+        except RuntimeError as closed:
+            if not policy.was_lost:
+                raise
+            raise OutcomeUnknown(
+                "The client was closed before it heard what became of this; it may be applied.",
+                idempotency_key=policy.key,
+            ) from closed
+        waited_s = self._now_s() - began_s
+        if token:
+            self._note_failed_acquire(token, error, waited_s)
+        if has_not_waited and isinstance(error, LockHeld) and policy.end_s - self._now_s() > self._timeout_s:
+            self._pool.note_contended(request.path)  # Some of the wait is left, and the next attempt uses it.
+            policy.trouble_since_s = self._now_s()
+            return None
+        self._note_failure(endpoint, error, answer)
+        if waited_s > self._timeout_s or (isinstance(error, OutcomeUnknown) and waited_s > IN_LINE_S):
+            policy.trouble_since_s = self._now_s()  # The request waited for a lock until now.
+        give_back = request.give_back if isinstance(error, OutcomeUnknown) else None
+        if give_back and token and await give_back(token, min(GIVE_BACK_S, policy.patience_s() / 2)):
+            tokens.pop(token, None)
+        return None
+
+    def _kind(self, endpoint: str) -> tuple[object, ...]:
+        """Return what decides whether a node accepts an optional idempotency key."""
+        request = self._request
+        return endpoint, request.method, request.query.get("consistency"), request.path in (BATCH, LISTING)
+
+    def _error_of(self, answer: NodeAnswer) -> KvstoreError:
+        if answer.status == MISDIRECTED:
+            detail = str(fields_of(answer)["detail"]).removesuffix(".")
+            return self._unanswered(answer.endpoint, NoNodeReachable(detail, is_lasting=True))
+        return error_of_fields(answer.status, fields_of(answer), answer.headers, self._request.is_read)
+
+    def _unanswered(self, endpoint: str, error: KvstoreError) -> KvstoreError:
+        """Record that no node responded at this endpoint, and return the error."""
+        self._policy.unanswered[endpoint] = error.detail
+        self._pool.pass_over(endpoint)
+        return error
+
+    def _note_failure(self, endpoint: str, error: KvstoreError, answer: NodeAnswer | None) -> None:
+        """Prepare the next attempt, or raise the error that ends the request.
+
+        If the node refused an optional key, a request id falls back to a random key, and a random key to none.
+        """
+        policy = self._policy
+        if not (policy.key and self._request.is_key_optional and not policy.was_lost and refuses_key(error)):
+            policy.note_failure(endpoint, error, answer is not None and "Idempotent-Replayed" in answer.headers)
+        elif policy.key.startswith(request_ids.PREFIX):
+            self._may_have_id = False
+        else:
+            self._pool.plain_until_s[self._kind(endpoint)] = self._now_s() + PLAIN_S
+
+    def _note_failed_acquire(self, token: str, error: KvstoreError, waited_s: float) -> None:
+        """Forget a token that was certainly not granted, and notice a node that died while it held the request."""
+        if isinstance(error, OutcomeUnknown):
+            self._pool.was_reached |= waited_s > IN_LINE_S
+            return
+        self._tokens.pop(token, None)
+        is_down = isinstance(error, NoNodeReachable) and not {"is_there", "is_lasting"} & set(error.fields)
+        self._pool.was_reached |= is_down and self._policy.was_lost
+
+    async def _exchange(
+        self, endpoint: str, token: str, silence: asyncio.Future[NodeAnswer | None] | None
+    ) -> NodeAnswer:
+        """Send one attempt. If there are other nodes, a write stops waiting once its node fails a probe."""
+        request, life, end_s = self._request, self._pool.life, self._policy.end_of_attempt_s()
+        if request.is_read or len(self._pool.endpoints) == 1:
+            if self._begun is None and self._needs_clock(endpoint):
+                await life.probe(endpoint, (end_s - self._now_s()) * CLOCK_PROBE_SHARE)
+            return await self._send(endpoint, token, end_s)
+        if self._begun is None and (why := await life.why_silent(endpoint)) is not None:
+            raise NoNodeReachable(why)
+        if self._begun is None and endpoint in self._pool.stopping:
+            raise NoNodeReachable("it is stopping")
+        try:
+            async with life.watched(endpoint, None if silence is None else lambda: _settle(silence)):
+                return await self._send(endpoint, token, end_s)
+        except TimeoutError as error:
+            raise OutcomeUnknown("it gave no sign of life any more") from error
+
+    async def _send(self, endpoint: str, token: str, end_s: float) -> NodeAnswer:
+        """Send one attempt, or go on with the one that _try_quickly() began."""
+        exchange, self._begun = self._begun, None
+        if exchange is None and end_s <= self._now_s():
+            raise NoNodeReachable("no time was left to ask it")
+        call = self._call(endpoint, token, end_s) if exchange is None else exchange.call
+        if exchange is None and self._may_pipeline(endpoint):
+            exchange = self._pool.pipeline.send(endpoint, call)
+        if exchange is not None and (answer := await self._result_of(exchange, end_s)) is not None:
+            return answer
+        sent_s = self._now_s()
+        if end_s <= sent_s:
+            raise NoNodeReachable("no time was left to ask it")
+        answer = await self._pool.connections.ask(
+            endpoint, call.method, call.target, end_s - sent_s, headers=call.headers, body=call.body
+        )
+        self._pool.ids.note_time(endpoint, answer.headers, self._now_s() - sent_s)
+        return answer
+
+    def _may_pipeline(self, endpoint: str) -> bool:
+        request, connections = self._request, self._pool.connections
+        is_known = self._pool.ids.is_current_node(endpoint) and endpoint in connections.addresses
+        if not (is_known and request.path.startswith(_SHORT_REQUESTS) and connections.takes_token(endpoint)):
+            return False
+        values = "".join(request.headers.values())  # The pipeline writes them as they are.
+        return values.isascii() and values.isprintable()
+
+    async def _result_of(self, exchange: Exchange | BlockingExchange, end_s: float) -> NodeAnswer | None:
+        """Wait for a pipelined request. Return None if it was not sent. Raises the same errors as Connections.ask()."""
+        try:
+            async with asyncio.timeout_at(end_s):
+                while (result := await exchange.result) is Pending.SLOW:
+                    pass
+        except TimeoutError:
+            if exchange.connection is None:
+                raise NoNodeReachable("not connected in time") from None
+            why = f"no answer within {end_s - self._policy.began_s:.2g} s"
+            raise (ReadTimedOut if self._request.is_read else OutcomeUnknown)(why) from None
+        finally:
+            exchange.abandon()
+        if isinstance(result, KvstoreError):
+            raise result
+        return result if isinstance(result, NodeAnswer) else None
+
+    def _call(self, endpoint: str, token: str, end_s: float) -> Call:
+        """Choose the idempotency key of one attempt, and build its HTTP request."""
+        request, pool, policy = self._request, self._pool, self._policy
+        if policy.key and self._may_have_id and not policy.was_lost:
+            self._id = self._id or pool.ids.issue(endpoint, is_on_loop=self._is_on_loop)
+            policy.key = policy.key if self._id is None else self._id.key
+        call = build_call(request, policy, self._timeout_s, self._now_s(), end_s)
+        if policy.key and not policy.key.startswith(request_ids.PREFIX) and pool.connections.takes_token(endpoint):
+            call.headers |= self._authorization
+        if token:
+            self._tokens[token] = None
+            call.headers[NEW_TOKEN] = token
+        return call
+
+
+def _settle(silence: asyncio.Future[NodeAnswer | None]) -> None:
+    if not silence.done():
+        silence.set_result(None)

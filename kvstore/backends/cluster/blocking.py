@@ -1,0 +1,206 @@
+"""Sends one short request from the calling thread, which saves a synchronous call two thread switches.
+
+The thread waits only for a moment. If the response takes longer, the event loop watches the same socket from then on,
+so the request is not sent again. kvstore/client/calling_thread.py decides which calls come here.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import select
+import socket
+import ssl
+import time
+from urllib.parse import urlsplit
+
+from kvstore.api.shared_calls import Call
+from kvstore.backends.cluster import connections
+from kvstore.backends.cluster.connections import KEPT_S, Connections, NodeAnswer
+from kvstore.backends.cluster.pipeline import SLOW_S, Pending, Pipeline, Result, request_bytes
+from kvstore.backends.cluster.response_parser import ResponseParser
+from kvstore.backends.tls_errors import tls_fault
+from kvstore.errors import NoNodeReachable
+
+CONNECT_S = 0.1
+"""The timeout of the TCP handshake, and of the TLS handshake. A slower node is left to the event loop."""
+RECONNECT_S = 5.0
+"""After a failed handshake, calls to that endpoint use the event loop for this long."""
+_READ_BYTES = 64 << 10
+"""This is more than a TLS record, so that no decrypted bytes stay in a buffer where poll() cannot see them."""
+_WOULD_BLOCK = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
+
+
+class BlockingConnection:
+    """A socket on which one thread at a time sends a request and waits for the response."""
+
+    def __init__(self, endpoint: str, connected: socket.socket) -> None:
+        self.endpoint, self.socket, self.host = endpoint, connected, urlsplit(endpoint).netloc
+        self.used_s = time.monotonic()
+        self.poll = select.poll()
+        self.poll.register(connected, select.POLLIN)
+
+    def is_usable(self) -> bool:
+        """Return False if this idle connection is too old, or if the other end has closed it or sent something."""
+        return time.monotonic() - self.used_s < KEPT_S and not self.poll.poll(0)
+
+
+class BlockingPool:
+    """Keeps at most one idle connection for each endpoint. A connection in use is owned by its exchange."""
+
+    def __init__(self, general: Connections, pipeline: Pipeline) -> None:
+        self._addresses, self.credentials, self.pipeline = general.addresses, general.credentials, pipeline
+        self._idle: dict[str, BlockingConnection] = {}
+        self._not_before_s: dict[str, float] = {}
+        self._is_closed = False
+
+    def take(self, endpoint: str) -> BlockingConnection | None:
+        """Return an idle or a new connection, or None if the request should go through the event loop."""
+        if (connection := self._idle.pop(endpoint, None)) is not None:
+            if connection.is_usable():
+                return connection
+            connection.socket.close()
+        if self._is_closed or time.monotonic() < self._not_before_s.get(endpoint, 0.0):
+            return None
+        if (address := self._addresses.fresh(endpoint)) is None:  # A DNS lookup would block without a timeout.
+            self.pipeline.resolve_soon(endpoint)
+            return None
+        try:
+            return BlockingConnection(endpoint, self._connect(endpoint, address))
+        except (OSError, ValueError):  # The event loop tries again, and reports the error.
+            self._not_before_s[endpoint] = time.monotonic() + RECONNECT_S
+            return None
+
+    def put_back(self, connection: BlockingConnection) -> None:
+        """Keep a connection for the next request."""
+        if self._idle.setdefault(connection.endpoint, connection) is not connection or self._is_closed:
+            connection.socket.close()
+
+    def close(self) -> None:
+        """Close the idle connections. One that is in use is closed when its exchange ends."""
+        self._is_closed = True
+        for endpoint in list(self._idle):
+            if (connection := self._idle.pop(endpoint, None)) is not None:
+                connection.socket.close()
+
+    def _connect(self, endpoint: str, address: tuple[str, int]) -> socket.socket:
+        family = socket.AF_INET6 if len(address) > 2 else socket.AF_INET
+        made = connections.kept_alive_socket((family, socket.SOCK_STREAM, socket.IPPROTO_TCP, "", address))
+        try:
+            made.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            made.settimeout(CONNECT_S)
+            made.connect(address)
+            if (url := urlsplit(endpoint)).scheme == "https":
+                context = self.credentials.context()
+                made = secured = context.wrap_socket(made, server_hostname=url.hostname, do_handshake_on_connect=False)
+                connections.close_in_forked_child(secured)
+                secured.do_handshake()
+            made.setblocking(False)
+            if connections.is_unusable(made.fileno(), is_new=True):
+                raise ConnectionResetError(connections.CLOSED_AT_ONCE)
+        except BaseException:
+            made.close()
+            raise
+        return made
+
+
+class BlockingExchange:
+    """One request that starts on the calling thread. On the event loop it behaves like pipeline.Exchange."""
+
+    def __init__(self, pool: BlockingPool, connection: BlockingConnection, call: Call) -> None:
+        self._pool, self.connection, self.endpoint, self.call = pool, connection, connection.endpoint, call
+        self._parser = ResponseParser()
+        self._unsent = b""
+        self._outcome: Result = Pending.SLOW
+        self._future: asyncio.Future[Result] | None = None
+        self._is_watched = False
+
+    def send_and_wait(self) -> Result:
+        """Send the request, and block until the response is complete or SLOW_S has passed."""
+        connection = self.connection
+        self._unsent = request_bytes(self.call, connection.host, self._pool.credentials.headers())
+        connection.used_s = time.monotonic()
+        end_s, left_s = connection.used_s + SLOW_S, SLOW_S
+        self._write()
+        while self._outcome is Pending.SLOW and not self._unsent and left_s > 0 and connection.poll.poll(left_s * 1000):
+            self._read()
+            left_s = end_s - time.monotonic()
+        return self._outcome
+
+    @property
+    def result(self) -> asyncio.Future[Result]:
+        """Return a future for the result. The first use, which must be on the event loop, makes the loop take over."""
+        if self._future is None:
+            loop = self._pool.pipeline.loop
+            self._future = loop.create_future()
+            if self._outcome is Pending.SLOW:
+                self._is_watched = True
+                loop.add_reader(self.connection.socket.fileno(), self._read)
+                if self._unsent:
+                    loop.add_writer(self.connection.socket.fileno(), self._write)
+            else:
+                self._future.set_result(self._outcome)
+        return self._future
+
+    def abandon(self) -> None:
+        """Stop waiting, and close the connection if the response is still missing."""
+        self._fail("nobody waits for its response")
+
+    def _broke(self, error: OSError) -> None:
+        if type(error) is TimeoutError and error.errno is None:  # A signal handler has raised it, not the socket.
+            raise error
+        self._fail(str(error), error)
+
+    def _write(self) -> None:
+        try:
+            self._unsent = self._unsent[self.connection.socket.send(self._unsent) :]
+        except _WOULD_BLOCK:
+            return
+        except OSError as error:
+            self._broke(error)
+            return
+        if self._is_watched and not self._unsent:
+            self._pool.pipeline.loop.remove_writer(self.connection.socket.fileno())
+
+    def _read(self) -> None:
+        parser = self._parser
+        try:
+            if data := self.connection.socket.recv(_READ_BYTES):
+                parser.feed(data)
+            else:
+                parser.feed_eof()
+        except _WOULD_BLOCK:
+            return
+        except OSError as error:
+            self._broke(error)
+            return
+        except (ValueError, IndexError):
+            self._fail(connections.NO_HTTP)
+            return
+        if parser.is_complete:
+            now_s = time.monotonic()
+            self._pool.pipeline.on_response(self.endpoint, parser.headers, now_s - self.connection.used_s)
+            self.connection.used_s = now_s
+            answer = NodeAnswer(parser.status, parser.headers, b"".join(parser.body), self.endpoint)
+            self._finish(answer, is_reusable=parser.is_reusable and not self._unsent)
+        elif not data:
+            self._fail("Server disconnected")
+
+    def _fail(self, reason: str, error: OSError | None = None) -> None:
+        if self._outcome is not Pending.SLOW:
+            return
+        if fault := tls_fault(error):  # In TLS 1.3, a client certificate is refused after the request is written.
+            self._finish(NoNodeReachable(fault, is_lasting=True), is_reusable=False)
+        else:
+            self._finish(connections.lost(self.call.method, reason), is_reusable=False)
+
+    def _finish(self, outcome: Result, *, is_reusable: bool) -> None:
+        self._outcome = outcome
+        if self._is_watched and (number := self.connection.socket.fileno()) >= 0:  # A fork closes the child's copy.
+            self._pool.pipeline.loop.remove_reader(number)
+            self._pool.pipeline.loop.remove_writer(number)
+        if is_reusable:
+            self._pool.put_back(self.connection)
+        else:
+            self.connection.socket.close()
+        if self._future is not None and not self._future.done():
+            self._future.set_result(outcome)

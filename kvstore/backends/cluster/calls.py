@@ -1,0 +1,66 @@
+"""Builds the HTTP request for one attempt. Its timeout, its TTL and its lock wait shrink as time passes."""
+
+from __future__ import annotations
+
+from functools import lru_cache
+from urllib.parse import quote, urlencode
+
+from kvstore.api import request_ids
+from kvstore.api.durations import duration_text
+from kvstore.api.limits import TTL_S_MIN
+from kvstore.api.paths import BATCH, LISTING, RANDOM_KEY
+from kvstore.api.shared_calls import Call
+from kvstore.backends.cluster.connections import current_trace
+from kvstore.backends.cluster.node_request import Request
+from kvstore.backends.cluster.retry_policy import RetryPolicy
+
+MARGIN_SHARE, MARGIN_S_MAX = 0.1, 0.5
+"""A node's timeout is shorter than the client's by this margin, so that its response still arrives in time."""
+NODE_TIMEOUT_S_MAX = 60.0
+"""The longest timeout that a node accepts."""
+WAITED_S_MIN = 0.05
+"""A shorter wait is reported as 0: the request is new, and joins the end of the lock's queue."""
+
+
+def build_call(request: Request, policy: RetryPolicy, timeout_s: float, now_s: float, end_s: float) -> Call:
+    """Return the HTTP request for an attempt that ends at `end_s`. `timeout_s` is that of the whole request."""
+    query, headers, left_s = dict(request.query), {**request.headers, **current_trace()}, end_s - now_s
+    if key := policy.key:
+        query["idempotency"] = _kind_of_key(key)
+        headers["Idempotency-Key"] = key
+    if request.waiting_since_s is not None and left_s > timeout_s:
+        # This header also keeps a request that waits for a lock out of shared requests.
+        waited_s = now_s - request.waiting_since_s
+        headers["KV-Waited"] = duration_text(waited_s if waited_s > WAITED_S_MIN else 0)
+    if request.ttl_s is not None:  # All attempts with one idempotency key must have the same TTL.
+        spent_s = 0 if key else int((now_s - policy.began_s) * 10) / 10
+        query["ttl"] = duration_text(max(request.ttl_s - spent_s, min(request.ttl_s, TTL_S_MIN)))
+    if request.is_timed:
+        runs_once = key and request.path in (BATCH, LISTING)  # A retry would only wait for this attempt's result.
+        query["timeout"] = _node_timeout(int(min(policy.end_s - now_s if runs_once else left_s, timeout_s) * 1000))
+    target = f"{request.path}?{_query_text(tuple(query.items()))}" if query else request.path
+    body = request.body
+    if not isinstance(body, bytes):
+        body = body(max(left_s - timeout_s, min(request.wait_s, 0.0)))
+    return Call(request.method, target, headers, body)
+
+
+@lru_cache(256)
+def _query_text(parameters: tuple[tuple[str, str], ...]) -> str:
+    return urlencode(parameters, quote_via=quote)
+
+
+def _kind_of_key(key: str) -> str:
+    """Return the `idempotency` parameter for this key."""
+    if key.startswith(request_ids.PREFIX):
+        return request_ids.LOGGED
+    return "auto" if key.startswith(RANDOM_KEY) else "required"
+
+
+@lru_cache(256)
+def _node_timeout(left_ms: int) -> str:
+    """Return the `timeout` parameter. It changes in coarse steps, because nodes cache the queries that they parse."""
+    left_s = left_ms / 1000
+    told_s = min(left_s - min(left_s * MARGIN_SHARE, MARGIN_S_MAX), NODE_TIMEOUT_S_MAX)
+    step_s = 0.1 if told_s >= 1 else 0.01 if told_s >= 0.1 else 0.001
+    return duration_text(max(int(told_s / step_s) * step_s, 0.001))

@@ -1,0 +1,149 @@
+"""Acquire and release locks over HTTP.
+
+A node holds one request for at most ten minutes, and ends it when it stops. A longer wait is therefore a series of
+requests. Each reports how long the caller has waited (`KV-Waited`), which restores the caller's place in the queue.
+Older nodes ignore that header and put the request at the end.
+
+Each request names a new lock token. If the caller never sees the response, because the connection broke or the call
+was cancelled, the token may hold the lock without anyone using it. Such orphaned tokens are released in the background.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from contextlib import suppress
+from functools import partial
+from typing import Any
+from urllib.parse import quote
+
+import orjson
+from msgspec import convert
+from msgspec.structs import replace
+
+from kvstore.api.durations import duration_text
+from kvstore.backends.cluster import responses
+from kvstore.backends.cluster.nodes import GIVE_BACK_S, AppliedBefore, Nodes, Request
+from kvstore.backends.cluster.requests import JSON
+from kvstore.backends.store import TEMPORARY_ERRORS, WAIT_S_MAX
+from kvstore.errors import KvstoreError, LockHeld, LockLost
+from kvstore.values import Lease
+
+RETRY_S = 0.2
+"""The pause after a request has failed on every node."""
+
+log = logging.getLogger("kvstore.client")
+
+
+class HttpLocks:
+    """The lock requests of one client. Use it on one event loop."""
+
+    def __init__(self, nodes: Nodes, *, idempotent: bool) -> None:
+        self._nodes, self._idempotent = nodes, idempotent
+        self._orphans: dict[tuple[str, str], float] = {}
+        """Maps a lock name and an orphaned token to the time at which its lease would expire anyway."""
+        self._unanswered: set[str] = set()
+        """Orphaned tokens whose acquisition may still be on its way. They are released twice, because the first
+        release can overtake an acquisition that shares its connection with other calls and so cannot be cancelled."""
+        self._releasing: asyncio.Task[None] | None = None
+
+    async def close(self) -> None:
+        """Give the release of orphaned tokens a moment to finish."""
+        task = self._releasing
+        if task is not None and not task.done() and task.get_loop() is asyncio.get_running_loop():
+            try:
+                await asyncio.wait([task], timeout=GIVE_BACK_S)
+            finally:
+                task.cancel()
+            await asyncio.wait([task])
+
+    async def acquire(
+        self, name: str, *, owner: str, ttl_s: float, wait_s: float, permits: int, timeout_s: float
+    ) -> Lease:
+        """Acquire the lock, and wait for up to `wait_s` seconds, which may be infinite.
+
+        An outage does not end the wait, unless this client has never reached a node: then the address is probably
+        wrong, and the caller gets the error after `timeout_s`.
+        """
+        now_s = asyncio.get_running_loop().time
+        fields: dict[str, Any] = {"owner": owner, "ttl": duration_text(ttl_s)}
+        if permits != 1:
+            fields["permits"] = permits
+
+        def body(wait_left_s: float) -> bytes:
+            return orjson.dumps({**fields, "wait": duration_text(wait_left_s)})
+
+        request = Request("POST", _path(name), {}, JSON, body, may_repeat=wait_s > 0, waiting_since_s=now_s())
+        if self._idempotent:
+            give_back = partial(self._try_release, name)
+            request = replace(request, may_repeat=True, give_back=give_back, unknown_if=None if wait_s else LockHeld)
+        end_s, left_s, has_warned = now_s() + wait_s, wait_s, False
+        while True:
+            try:
+                return await self._ask(name, ttl_s, replace(request, wait_s=min(left_s, WAIT_S_MAX)), timeout_s)
+            except LockHeld:
+                if left_s <= WAIT_S_MAX:
+                    raise
+                has_warned = False
+            except TEMPORARY_ERRORS as error:
+                if end_s - now_s() <= RETRY_S or not self._nodes.was_reached:
+                    raise
+                level = logging.INFO if has_warned else logging.WARNING
+                log.log(level, "the cluster is unavailable, and the wait for the lock %r goes on: %s", name, error)
+                has_warned = True
+                await asyncio.sleep(RETRY_S)
+            left_s = max(end_s - now_s(), 0.001)
+
+    async def release(self, name: str, token: str, timeout_s: float) -> None:
+        """Release the lock. If a response was lost and the retry gets `lock-lost`, the first request succeeded."""
+        request = Request("DELETE", _path(name), {}, {"KV-Lock-Token": token}, may_repeat=True, done_if=LockLost)
+        with suppress(AppliedBefore):
+            answer = await self._nodes.ask(request, timeout_s)
+            responses.read(answer, lambda answer: convert(answer.json()["fence"], int), is_read=False)
+
+    async def _ask(self, name: str, ttl_s: float, request: Request, timeout_s: float) -> Lease:
+        """Send one acquire request with its retries, and release every grant but the one that is returned."""
+        request = replace(request, lock_tokens={})
+        tokens, known = request.lock_tokens, {"name": name, "ttl": ttl_s}
+        assert tokens is not None
+        try:
+            answer = await self._nodes.ask(request, timeout_s)
+            lease = responses.read(answer, lambda answer: convert({**answer.json(), **known}, Lease), is_read=False)
+            tokens = {token: response for token, response in tokens.items() if response is not answer}
+            return lease
+        finally:
+            for token, response in tokens.items():
+                if response is None:
+                    self._unanswered.add(token)
+                self._release_later(name, token, ttl_s)
+
+    def _release_later(self, name: str, token: str, ttl_s: float) -> None:
+        with suppress(RuntimeError):  # no loop runs when the garbage collector closes an abandoned call
+            loop = asyncio.get_running_loop()
+            self._orphans[name, token] = loop.time() + ttl_s
+            if self._releasing is None or self._releasing.done():
+                self._releasing = loop.create_task(self._release_orphans(), name="release orphaned lock tokens")
+
+    async def _release_orphans(self) -> None:
+        now_s = asyncio.get_running_loop().time
+        with suppress(RuntimeError):  # the client was closed
+            while self._orphans:
+                name, token = orphan = next(iter(self._orphans))
+                expires_s = self._orphans.pop(orphan)
+                may_be_overtaken = token in self._unanswered
+                self._unanswered.discard(token)
+                if now_s() < expires_s and (not await self._try_release(name, token, GIVE_BACK_S) or may_be_overtaken):
+                    self._orphans[orphan] = expires_s
+                    await asyncio.sleep(RETRY_S)
+
+    async def _try_release(self, name: str, token: str, timeout_s: float) -> bool:
+        """Release a token that may hold nothing. Return False if it is worth trying again later."""
+        try:
+            await self.release(name, token, timeout_s)
+        except KvstoreError as error:
+            return isinstance(error, LockLost) or (error.status is not None and not isinstance(error, TEMPORARY_ERRORS))
+        return True
+
+
+def _path(name: str) -> str:
+    return f"/v1/locks/{quote(name, safe='/')}"

@@ -1,0 +1,174 @@
+"""Holds a client's connections and what it knows about each node, and decides in which order nodes are tried.
+
+Any node can serve any key. Routing (kvstore/routing) only chooses the node that is tried first.
+
+The first attempt of a synchronous call may run outside the event loop (kvstore/client/calling_thread.py). It uses
+route_of(), first(), answered() and pass_over(), so these must stay safe without a lock and must not create tasks.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Iterable, Iterator
+from typing import TYPE_CHECKING
+
+from kvstore.api.paths import CLUSTER, LIVE
+from kvstore.backends.cluster.blocking import BlockingPool
+from kvstore.backends.cluster.connections import Connections, NodeAnswer
+from kvstore.backends.cluster.liveness_probe import SignsOfLife
+from kvstore.backends.cluster.node_request import Request
+from kvstore.backends.cluster.pipeline import Pipeline
+from kvstore.backends.cluster.request_ids import RequestIds
+from kvstore.backends.credentials import Credentials
+from kvstore.errors import KvstoreError, NoNodeReachable, ReadFailed, ReadTimedOut
+
+if TYPE_CHECKING:  # Routing is slow to import, and a command that sends one request does not need it.
+    from kvstore.backends.cluster.routing.route import Destination
+    from kvstore.backends.cluster.routing.table import Router
+
+CONTENDED_S = 1.0
+"""For this long after a lock was found held, requests for it wait from their first attempt on."""
+CONTENDED_LOCKS_MAX = 1_000
+MISDIRECTED = 421
+"""The status with which a node's peer port refuses a client. The request had no effect (RFC 9110, 15.5.20)."""
+_PREFER_ANOTHER_NODE = frozenset({503, 504, 507})
+"""These statuses may mean that only this node is cut off or full, and not the cluster."""
+
+
+class NodePool:
+    """The nodes at a client's endpoints."""
+
+    def __init__(
+        self,
+        endpoints: str | Iterable[str],
+        credentials: Credentials,
+        *,
+        routing: bool,
+        is_patient: bool,
+        source: random.Random | None,
+    ) -> None:
+        self.connections = Connections(endpoints, credentials)
+        self.endpoints = self.connections.endpoints
+        self.is_patient, self.random = is_patient, source or random.Random()
+        self._routing = routing and len(self.endpoints) > 1
+        self._router: Router | None = None
+        self._preferred = 0
+        self.was_reached = False
+        """Whether a node was ever found at these addresses. From then on, a failure means an outage and not a typo."""
+        self.stopping: set[str] = set()
+        """The endpoints whose last response said that the node is shutting down."""
+        self._contended_until_s: dict[str, float] = {}
+        self.plain_until_s: dict[tuple[object, ...], float] = {}
+        """Until when writes go without an optional idempotency key, by endpoint and kind of write."""
+
+    def open(self) -> None:
+        """Prepare for requests on the running event loop.
+
+        Call it again on a new loop if the previous one has ended or belongs to a parent process.
+        """
+        self.connections.open()
+        self.loop = asyncio.get_running_loop()
+        self.life = SignsOfLife(self._probe)
+        self.ids = RequestIds()
+        self.pipeline = Pipeline(self.connections, self.ids.note_time)
+        self.connections.adopt(self.pipeline.close)
+        self.blocking = BlockingPool(self.connections, self.pipeline)
+        self.connections.adopt(self.blocking.close)
+        self._router = None
+        if self._routing:
+            from kvstore.backends.cluster.routing.table import Router  # noqa: PLC0415
+
+            self._router = Router(self.endpoints, self._overview)
+
+    async def close(self) -> None:
+        """Close the connections. Requests in progress fail."""
+        if self.connections.are_of_this_loop:
+            if self._router is not None:
+                await self._router.close()
+            await self.life.close()
+        await self.connections.close()
+
+    def endpoint_at(self, address: str) -> str:
+        """Return the endpoint for a HOST:PORT that a node reported. It uses TLS if any configured endpoint does."""
+        return f"{'https' if any(one.startswith('https:') for one in self.endpoints) else 'http'}://{address}"
+
+    def is_contended(self, lock_path: str) -> bool:
+        """Return True if this lock was held by others a moment ago, so that a try without a wait would be wasted."""
+        return lock_path in self._contended_until_s and self.loop.time() < self._contended_until_s[lock_path]
+
+    def note_contended(self, lock_path: str) -> None:
+        """Record that others hold this lock."""
+        if len(self._contended_until_s) >= CONTENDED_LOCKS_MAX:
+            self._contended_until_s.clear()
+        self._contended_until_s[lock_path] = self.loop.time() + CONTENDED_S
+
+    def route_of(self, request: Request, *, may_wait: bool = True) -> Destination | None:
+        """Return the request's destination (kvstore/routing), or None if this client does not route it."""
+        if self._router is None:
+            return None
+        if request.lowest_key is not None:
+            return self._router.route_to_primary(request.lowest_key)
+        waits = may_wait and request.wait_s > 0
+        return self._router.route_of(request.method, request.path, request.query, request.headers, waits=waits)
+
+    def first(self, route: Destination | None) -> str:
+        """Return the endpoint to try first: the one that routing chooses, or else the one that worked last."""
+        routed = self._router.first(route) if self._router is not None and route is not None else None
+        return routed or self.endpoints[self._preferred]
+
+    def in_order(self, route: Destination | None) -> Iterator[str]:
+        """Yield every endpoint once, in the order in which to try them."""
+        yield (first := self.first(route))
+        for step in range(len(self.endpoints)):
+            endpoint = self.endpoints[(self._preferred + step) % len(self.endpoints)]
+            if endpoint != first:
+                yield endpoint
+
+    def answered(self, answer: NodeAnswer) -> None:
+        """Record what a response shows about its node."""
+        self.life.heard(answer.endpoint)
+        self.was_reached = self.was_reached or answer.status != MISDIRECTED
+        if self._router is not None:
+            self._router.answered(answer.endpoint, answer.headers)
+        if answer.status in _PREFER_ANOTHER_NODE:
+            self.pass_over(answer.endpoint)
+        self._note_stopping(answer)
+
+    def pass_over(self, endpoint: str) -> None:
+        """Make later requests start at the node after this one, unless another request has done so already."""
+        if self.endpoints[self._preferred] == endpoint:
+            self._preferred = (self._preferred + 1) % len(self.endpoints)
+        if self._router is not None:
+            self._router.failed(endpoint)
+
+    def _note_stopping(self, answer: NodeAnswer) -> None:
+        if "KV-Stopping" in answer.headers:
+            self.stopping.add(answer.endpoint)
+            self.pass_over(answer.endpoint)
+        else:
+            self.stopping.discard(answer.endpoint)
+
+    async def _probe(self, endpoint: str, timeout_s: float) -> str | None:
+        """Return None if the node responds or closes the connection in time, and otherwise the reason why it did not.
+
+        The probe has no token, because a node delays its response to a wrong one.
+        """
+        try:
+            sent_s = self.loop.time()
+            answer = await self.connections.ask(endpoint, "GET", LIVE, timeout_s, with_token=False)
+            self.ids.note_time(endpoint, answer.headers, self.loop.time() - sent_s)
+            self._note_stopping(answer)
+        except ReadFailed as error:
+            return str(error) if isinstance(error, ReadTimedOut) else None
+        except NoNodeReachable as error:  # A full node closes the connection. The request reports a wrong address.
+            return None if {"is_there", "is_lasting"} & set(error.fields) else str(error)
+        return None
+
+    async def _overview(self, endpoint: str, timeout_s: float) -> bytes | None:
+        """Return the node's view of its cluster, or None if the request fails."""
+        try:
+            answer = await self.connections.ask(endpoint, "GET", CLUSTER, timeout_s)
+        except KvstoreError:
+            return None
+        return answer.body if answer.status == 200 else None

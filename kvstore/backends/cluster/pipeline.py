@@ -1,0 +1,466 @@
+"""Sends short requests cheaply, and lets those that wait at the same moment share one HTTP request.
+
+A general HTTP client costs more processor time per request than a node does, and is slow to import. So requests use the
+plain connections here. Once an endpoint has answered as a node, short requests to it use send(), which needs no task
+and no timer per request. All others use ask(), as does a request for which send() got no connection: ask() resolves
+the host name again and explains connection errors.
+
+A lone request is written at once. Others are collected until the end of the event loop's iteration, and sent together
+as POST /v1/calls (kvstore/api/shared_calls.py).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import sys
+from collections import defaultdict
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from enum import Enum
+from ipaddress import ip_address
+from typing import Any, cast
+from urllib.parse import urlsplit
+
+import aiohappyeyeballs
+import msgspec
+
+from kvstore.api import shared_calls
+from kvstore.api.paths import CALLS
+from kvstore.api.shared_calls import Call, CallResponse
+from kvstore.backends.cluster import connections
+from kvstore.backends.cluster.connections import KEPT_S, Connections, NodeAnswer
+from kvstore.backends.cluster.response_parser import ResponseParser, parse_headers
+from kvstore.backends.tls_errors import tls_fault
+from kvstore.errors import KvstoreError, NoNodeReachable
+
+SHARED_MAX = 32
+"""The calls in one request. With more, the client and the node would take turns instead of working at the same time."""
+SLOW_S = 0.05
+"""After this time the caller is woken, so that it can watch the deadline and ask other nodes."""
+UNSHARED_S = 30.0
+"""How long calls go alone to an endpoint that refused a shared request, as a proxy in front of a node may."""
+NEXT_ADDRESS_S = 0.25
+"""When a host name has several addresses, the next is tried in parallel after this time (RFC 8305)."""
+READ_BYTES = 256 << 10
+_JSON = {"Content-Type": "application/json"}
+_encode = msgspec.json.Encoder().encode
+_decode_lines = msgspec.json.Decoder(CallResponse).decode_lines
+
+
+class Pending(Enum):
+    """Why a request has no response."""
+
+    SLOW = "slow"
+    """The request is still in progress. Await `Exchange.result` again."""
+    NOT_SENT = "not sent"
+    """The request had no effect, and the caller should send it by other means."""
+
+
+Result = NodeAnswer | KvstoreError | Pending
+OnResponse = Callable[[str, Mapping[str, str], float], None]
+"""Called with the endpoint, the headers and the duration of each HTTP response to send() that was not streamed."""
+
+
+class Exchange:
+    """One request and its result."""
+
+    __slots__ = ("call", "connection", "endpoint", "result")
+
+    def __init__(self, endpoint: str, call: Call, result: asyncio.Future[Result]) -> None:
+        self.endpoint, self.call, self.result = endpoint, call, result
+        self.connection: _Connection | None = None
+        """Set once the request has been written."""
+
+    def resolve(self, result: Result) -> None:
+        """Set the result, unless the caller has one or has left."""
+        if not self.result.done():
+            self.result.set_result(result)
+
+    def abandon(self) -> None:
+        """Stop waiting. The request is not sent if it is still queued, and a connection that nobody needs is closed."""
+        self.result.cancel()
+        if self.connection is not None:
+            self.connection.close_if_abandoned()
+
+
+class Pipeline:
+    """The plain connections of one client. Use it on one event loop."""
+
+    def __init__(self, general: Connections, on_response: OnResponse) -> None:
+        self._addresses, self._credentials = general.addresses, general.credentials
+        self.on_response = on_response
+        self.loop = asyncio.get_running_loop()
+        self.read_buffer = memoryview(bytearray(READ_BYTES))
+        """All connections read into this buffer, and copy their bytes out at once."""
+        self._queued: defaultdict[str, list[Exchange]] = defaultdict(list)
+        self._idle: defaultdict[str, list[_Connection]] = defaultdict(list)
+        self._busy: set[_Connection] = set()
+        self._connecting: dict[asyncio.Task[None], list[Exchange]] = {}
+        self._unshared_until_s: dict[str, float] = {}
+        self._sweep_timer: asyncio.TimerHandle | None = None
+        self._is_sweep_soon = self._was_shared = self.is_closed = False
+        general.send_through(self)
+
+    def send(self, endpoint: str, call: Call) -> Exchange:
+        """Send the request now, or with others at the end of this iteration of the event loop."""
+        exchange = Exchange(endpoint, call, self.loop.create_future())
+        is_alone = not (self._busy or self._queued or self._connecting or self._was_shared)
+        if is_alone or not self._may_share(endpoint, call):
+            self._start(endpoint, [exchange])
+        else:
+            if not self._queued:
+                self.loop.call_soon(self._flush)
+            self._queued[endpoint].append(exchange)
+        if not self._is_sweep_soon:
+            self._sweep_in(SLOW_S)
+        return exchange
+
+    async def ask(self, endpoint: str, call: Call, timeout_s: float, connect_s: float) -> NodeAnswer:
+        """Send one request by itself, with exactly the call's headers, and wait for the response.
+
+        Raises TimeoutError if the request was sent and no response came in time, RuntimeError if the pipeline is
+        closed, and the errors that connections.py describes.
+        """
+        if self.is_closed:
+            raise RuntimeError("this client is closed")
+        end_s = self.loop.time() + timeout_s
+        connection = self._take_idle(endpoint) or await self._connect_by_name(endpoint, end_s, connect_s)
+        exchange = Exchange(endpoint, call, self.loop.create_future())
+        self._busy.add(connection)
+        connection.write([exchange], {}, is_reported=False)
+        if not self._is_sweep_soon:
+            self._sweep_in(SLOW_S)
+        try:
+            async with asyncio.timeout_at(end_s):
+                while isinstance(result := await exchange.result, Pending):
+                    pass
+        finally:
+            exchange.abandon()
+        if isinstance(result, KvstoreError):
+            raise result
+        return result
+
+    def close(self) -> None:
+        """Close all connections. Requests in progress fail."""
+        self.is_closed = True
+        if self._sweep_timer is not None:
+            self._sweep_timer.cancel()
+        for task, exchanges in self._connecting.items():
+            task.cancel()
+            _resolve_all(exchanges, Pending.NOT_SENT)
+        for connection in [*self._busy, *(one for idle in self._idle.values() for one in idle)]:
+            connection.close("the client was closed")
+
+    def resolve_soon(self, endpoint: str) -> None:
+        """Make the event loop resolve the endpoint's host name again. Any thread may call this."""
+
+        def connect() -> None:
+            if self._idle[endpoint] and not self._connecting:  # Otherwise a request resolves the name anyway.
+                self._start_connecting(endpoint, [])
+
+        with suppress(RuntimeError):  # The loop has been closed.
+            self.loop.call_soon_threadsafe(connect)
+
+    def released(self, connection: _Connection, *, is_reusable: bool) -> None:
+        """Take back a connection that has no request any more."""
+        self._busy.discard(connection)
+        idle = self._idle[connection.endpoint]
+        if is_reusable:
+            idle.append(connection)
+        elif connection in idle:
+            idle.remove(connection)
+
+    def stop_sharing(self, endpoint: str) -> None:
+        """Send calls to this endpoint alone for a while."""
+        self._unshared_until_s[endpoint] = self.loop.time() + UNSHARED_S
+
+    def _may_share(self, endpoint: str, call: Call) -> bool:
+        if endpoint in self._unshared_until_s and self.loop.time() < self._unshared_until_s[endpoint]:
+            return False
+        is_plain = call.headers.keys() <= shared_calls.HEADERS and len(call.body) <= shared_calls.CALL_BODY_BYTES_MAX
+        return is_plain and shared_calls.may_share(call.method, call.target)
+
+    def _flush(self) -> None:
+        queued, self._queued = self._queued, defaultdict(list)
+        self._was_shared = sum(map(len, queued.values())) > 1
+        for endpoint, exchanges in queued.items():
+            for first in range(0, len(exchanges), SHARED_MAX):
+                self._start(endpoint, exchanges[first : first + SHARED_MAX])
+
+    def _take_idle(self, endpoint: str) -> _Connection | None:
+        idle = self._idle[endpoint]
+        while idle:
+            connection = idle.pop()
+            if connection.is_usable():
+                return connection
+            connection.close("it was idle for too long")
+        return None
+
+    def _start(self, endpoint: str, exchanges: list[Exchange]) -> None:
+        if (connection := self._take_idle(endpoint)) is not None:
+            self._write(connection, exchanges)
+        else:
+            self._start_connecting(endpoint, exchanges)
+
+    def _start_connecting(self, endpoint: str, exchanges: list[Exchange]) -> None:
+        if self.is_closed:
+            _resolve_all(exchanges, Pending.NOT_SENT)
+            return
+        task = self.loop.create_task(self._connect(endpoint, exchanges), name="connect to a node")
+        self._connecting[task] = exchanges
+        task.add_done_callback(self._connecting.pop)
+
+    async def _connect(self, endpoint: str, exchanges: list[Exchange]) -> None:
+        try:
+            async with asyncio.timeout(connections.CONNECT_TIMEOUT_AMONG_S / 2):
+                connection = await self._open(endpoint)
+            if connection.is_usable():
+                self._write(connection, exchanges)
+                return
+            connection.close("the node closed it at once")
+        except (NoNodeReachable, OSError, RuntimeError, ValueError):  # TimeoutError and SSLError are OSErrors.
+            pass
+        _resolve_all(exchanges, Pending.NOT_SENT)
+
+    async def _open(self, endpoint: str) -> _Connection:
+        if (address := self._addresses.fresh(endpoint)) is None:
+            connect_s = connections.CONNECT_TIMEOUT_AMONG_S
+            return await self._connect_by_name(endpoint, self.loop.time() + connect_s, connect_s)
+        family = socket.AF_INET6 if len(address) == 4 else socket.AF_INET
+        made = connections.kept_alive_socket((family, socket.SOCK_STREAM, socket.IPPROTO_TCP, "", address))
+        try:
+            made.setblocking(False)
+            await self.loop.sock_connect(made, address)
+        except BaseException:
+            made.close()
+            raise
+        return await self._connection_over(made, endpoint)
+
+    async def _connect_by_name(self, endpoint: str, end_s: float, connect_s: float) -> _Connection:
+        """Resolve the host name, connect, and remember the address. Raises NoNodeReachable and RuntimeError."""
+        try:
+            async with asyncio.timeout_at(end_s):
+                addresses = await _addresses_of(endpoint)
+                async with asyncio.timeout(connect_s):
+                    made = await aiohappyeyeballs.start_connection(
+                        addresses, happy_eyeballs_delay=NEXT_ADDRESS_S, socket_factory=connections.kept_alive_socket
+                    )
+                    connection = await self._connection_over(made, endpoint)
+        except (OSError, UnicodeError, RuntimeError) as error:  # RuntimeError: the interpreter is about to exit.
+            raise connections.not_connected(error, endpoint) from error
+        if self.is_closed:
+            connection.close("the client was closed")
+            raise RuntimeError("this client is closed")
+        if not connection.is_usable():
+            raise await connection.why_closed_at_once()
+        with suppress(OSError):  # The other end may have reset the connection just now.
+            self._addresses.remember(endpoint, made.getpeername())
+        return connection
+
+    async def _connection_over(self, made: socket.socket, endpoint: str) -> _Connection:
+        url = urlsplit(endpoint)
+        try:
+            context = self._credentials.context() if url.scheme == "https" else None
+        except BaseException:
+            made.close()
+            raise
+        connection = _Connection(self, endpoint, made)
+        await self.loop.create_connection(
+            lambda: connection, sock=made, ssl=context, server_hostname=url.hostname if context else None
+        )
+        return connection
+
+    def _write(self, connection: _Connection, exchanges: list[Exchange]) -> None:
+        exchanges = [exchange for exchange in exchanges if not exchange.result.cancelled()]
+        try:
+            credentials = self._credentials.headers()
+        except (KvstoreError, OSError, ValueError):  # The general path raises this to the caller.
+            credentials = {}
+            _resolve_all(exchanges, Pending.NOT_SENT)
+            exchanges = []
+        if exchanges:
+            self._busy.add(connection)
+            connection.write(exchanges, credentials)
+        else:
+            self.released(connection, is_reusable=True)
+
+    def _sweep_in(self, delay_s: float) -> None:
+        if self._sweep_timer is not None:
+            self._sweep_timer.cancel()
+        self._sweep_timer, self._is_sweep_soon = self.loop.call_later(delay_s, self._sweep), delay_s <= SLOW_S
+
+    def _sweep(self) -> None:
+        """Wake the callers of slow requests, and close connections that have been idle for too long."""
+        now_s, self._is_sweep_soon = self.loop.time(), False
+        unwatched = [connection for connection in self._busy if not connection.is_slow]
+        for connection in unwatched:
+            if now_s - connection.used_s >= SLOW_S:
+                connection.report_slow()
+        idle = [one for some in self._idle.values() for one in some]
+        for connection in idle:
+            if now_s - connection.used_s >= KEPT_S:
+                connection.close("it was idle for too long")
+        if unwatched or self._connecting or self._queued:
+            self._sweep_in(SLOW_S / 2)
+        elif idle or self._busy:
+            self._sweep_in(KEPT_S)
+
+
+async def _addresses_of(endpoint: str) -> list[Any]:
+    """Return what getaddrinfo does for the endpoint. An IP address needs no lookup, and thus no thread."""
+    host, port = urlsplit(endpoint).hostname or "", connections.port_of(endpoint)
+    with suppress(ValueError):
+        family = socket.AF_INET if ip_address(host).version == 4 else socket.AF_INET6
+        return [(family, socket.SOCK_STREAM, socket.IPPROTO_TCP, "", (host, port))]
+    flags = 0 if sys.platform == "win32" else socket.AI_ADDRCONFIG  # With it, an offline Windows finds no localhost.
+    return await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=flags)
+
+
+def request_bytes(call: Call, host: str, credentials: Mapping[str, str]) -> bytes:
+    """Encode an HTTP/1.1 request. The caller has checked that its target and headers need no escaping."""
+    head = f"{call.method} {call.target} HTTP/1.1\r\nHost: {host}\r\nUser-Agent: kvstore-python\r\n"
+    for name, value in ({**credentials, **call.headers} if credentials else call.headers).items():
+        head += f"{name}: {value}\r\n"
+    head += "\r\n" if call.method == "GET" else f"Content-Length: {len(call.body)}\r\n\r\n"
+    return head.encode() + call.body
+
+
+def _resolve_all(exchanges: list[Exchange], result: Result) -> None:
+    for exchange in exchanges:
+        exchange.resolve(result)
+
+
+class _Connection(asyncio.BufferedProtocol):
+    """A connection that carries one HTTP request at a time, which may be a shared one."""
+
+    _transport: asyncio.Transport
+
+    def __init__(self, pipeline: Pipeline, endpoint: str, made: socket.socket) -> None:
+        self._pipeline, self.endpoint, self._number = pipeline, endpoint, made.fileno()
+        self._host = urlsplit(endpoint).netloc
+        self._exchanges: list[Exchange] = []
+        self._parser = ResponseParser()
+        self._partial_line = b""
+        self._is_new = self._is_reported = True
+        self._tls_fault: asyncio.Future[str | None] = pipeline.loop.create_future()
+        """Completes when the connection is lost, with the reason if the other end refused the TLS handshake."""
+        self.used_s = pipeline.loop.time()
+        self.is_slow = False
+
+    def is_usable(self) -> bool:
+        """Return False if the other end has closed the connection, even if the event loop has not noticed that yet."""
+        is_fresh = self._pipeline.loop.time() - self.used_s < KEPT_S and not self._transport.is_closing()
+        return is_fresh and not connections.is_unusable(self._number, self._is_new)
+
+    async def why_closed_at_once(self) -> NoNodeReachable:
+        """Close a new connection that the other end has closed, and return the error. A TLS alert may say why."""
+        try:
+            await asyncio.wait([self._tls_fault], timeout=connections.LAST_WORD_S)
+        finally:
+            self.close(connections.CLOSED_AT_ONCE)
+        if self._tls_fault.done() and (fault := self._tls_fault.result()):
+            return NoNodeReachable(fault, is_lasting=True)
+        return NoNodeReachable(connections.CLOSED_AT_ONCE, is_there=True)
+
+    def write(self, exchanges: list[Exchange], credentials: Mapping[str, str], *, is_reported: bool = True) -> None:
+        """Send one call as an ordinary request, or several as a shared one. is_reported: pass it to on_response."""
+        self._is_reported = is_reported
+        call = exchanges[0].call
+        if len(exchanges) > 1:
+            call = Call("POST", CALLS, _JSON, _encode([exchange.call for exchange in exchanges]))
+        self._exchanges, self._parser, self._partial_line = exchanges, ResponseParser(), b""
+        self.used_s, self.is_slow, self._is_new = self._pipeline.loop.time(), False, False
+        for exchange in exchanges:
+            exchange.connection = self
+        self._transport.write(request_bytes(call, self._host, credentials))
+
+    def report_slow(self) -> None:
+        """Wake the callers that still wait, and give each a new future for its result."""
+        self.is_slow = True
+        for exchange in self._exchanges:
+            if not (woken := exchange.result).done():
+                exchange.result = self._pipeline.loop.create_future()
+                woken.set_result(Pending.SLOW)
+
+    def close_if_abandoned(self) -> None:
+        """Close the connection if no caller waits for its response. That also ends a wait for a lock at the node."""
+        if self._exchanges and all(exchange.result.done() for exchange in self._exchanges):
+            self.close("nobody waits for its response")
+
+    def close(self, reason: str) -> None:
+        """Close the connection. The calls without a response may or may not have been applied."""
+        exchanges, self._exchanges = self._exchanges, []
+        self._pipeline.released(self, is_reusable=False)
+        self._transport.abort()
+        for exchange in exchanges:
+            exchange.resolve(connections.lost(exchange.call.method, reason))
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Remember the transport."""
+        self._transport = cast(asyncio.Transport, transport)
+
+    def connection_lost(self, error: Exception | None) -> None:
+        """Fail the calls that have no response."""
+        self._tls_fault.set_result(fault := tls_fault(error))
+        if fault:  # In TLS 1.3, the refusal of a client certificate arrives after the request has been written.
+            _resolve_all(self._exchanges, NoNodeReachable(fault, is_lasting=True))
+        if self._exchanges and error is None:
+            self._parser.feed_eof()
+            self._receive(b"")
+        self.close(str(error or "Server disconnected"))
+
+    def get_buffer(self, sizehint: int) -> memoryview:
+        """Return the buffer to read into. Without one, asyncio allocates 256 KiB for every read."""
+        return self._pipeline.read_buffer
+
+    def buffer_updated(self, nbytes: int) -> None:
+        """Parse the bytes that were read."""
+        self._receive(bytes(self._pipeline.read_buffer[:nbytes]))
+
+    def _receive(self, data: bytes) -> None:
+        """Parse the response, and resolve the calls whose results are complete."""
+        parser, exchanges = self._parser, self._exchanges
+        if not exchanges:
+            self.close("the node sent data without a request")
+            return
+        try:
+            parser.feed(data)
+            if len(exchanges) > 1 and parser.status == 200:
+                self._resolve_lines()
+        except (ValueError, IndexError, msgspec.DecodeError):
+            self.close(connections.NO_HTTP)
+            return
+        if parser.is_complete:
+            self._complete()
+
+    def _resolve_lines(self) -> None:
+        lines, _, self._partial_line = b"".join((self._partial_line, *self._parser.body)).rpartition(b"\n")
+        self._parser.body.clear()
+        for response in _decode_lines(lines):
+            exchange = self._exchanges[response.index]
+            if response.status == shared_calls.SEND_ALONE:
+                exchange.resolve(Pending.NOT_SENT)
+            else:
+                headers = parse_headers(response.headers)
+                exchange.resolve(NodeAnswer(response.status, headers, response.body, self.endpoint))
+
+    def _complete(self) -> None:
+        pipeline, parser, exchanges = self._pipeline, self._parser, self._exchanges
+        now_s, is_shared = pipeline.loop.time(), len(exchanges) > 1
+        if is_shared and parser.status == 200:
+            for exchange in exchanges:
+                if not exchange.result.done():
+                    exchange.resolve(connections.lost(exchange.call.method, "the shared response lacks this call"))
+        elif is_shared and parser.status < 500:  # No call has run. Alone, each gets its own response.
+            pipeline.stop_sharing(self.endpoint)
+            _resolve_all(exchanges, Pending.NOT_SENT)
+        else:
+            _resolve_all(exchanges, NodeAnswer(parser.status, parser.headers, b"".join(parser.body), self.endpoint))
+        if self._is_reported and not (is_shared and "Transfer-Encoding" in parser.headers):
+            pipeline.on_response(self.endpoint, parser.headers, now_s - self.used_s)
+        self._exchanges, self.used_s = [], now_s
+        if parser.is_reusable and not (pipeline.is_closed or self._transport.get_write_buffer_size()):
+            pipeline.released(self, is_reusable=True)
+        else:  # A response may arrive before a large request has been written completely.
+            self.close("the response ended the connection")

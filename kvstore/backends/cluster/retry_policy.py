@@ -1,0 +1,185 @@
+"""Decides whether and when a failed request is retried, and which error its caller gets. It does no I/O.
+
+    the node was not reached, or      The request was not applied. It goes to another node, or to the same node after
+    responded 429, 503 or 507         its Retry-After or after a growing pause.
+    the response was lost, or was     A read is retried. So is a write that does no harm if it is applied twice: a lock
+    504 or 500                        request, a vote, or a write over one specific version. Any other write without an
+                                      idempotency key ends with OutcomeUnknown, and is never sent again.
+    any other error                   The caller gets that error.
+
+A write with an idempotency key is applied once however often it is sent, so it is retried too. Once an attempt may have
+been applied, only a success or a failed condition makes the outcome known again.
+
+"Timeouts, retries, and backoff with jitter" (M. Brooker, Amazon Builders' Library, 2019) says why pauses are random.
+"""
+
+from __future__ import annotations
+
+import math
+
+from kvstore.api import request_ids
+from kvstore.api.paths import APPEND, BATCH, LISTING, RANDOM_KEY, TXN
+from kvstore.backends.cluster.node_pool import NodePool
+from kvstore.backends.cluster.node_request import AppliedBefore, Request
+from kvstore.backends.store import TIMEOUT_S
+from kvstore.errors import (
+    ConditionFailed,
+    KvstoreError,
+    NoNodeReachable,
+    NotAllowed,
+    NotApplied,
+    OutcomeUnknown,
+    ReadFailed,
+    ReadTimedOut,
+    Unavailable,
+    VersionLost,
+)
+
+FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.05, 1.0
+"""The pauses before a node that failed is tried again. A cluster routes around a lost node in about a second."""
+DOUBLINGS_MAX = 16
+"""The pause is at its longest well before this many failures. Without a limit, the power would overflow a float."""
+LEFT_S_MIN = 0.005
+"""No attempt starts with less time than this, because its response could not arrive in time."""
+KEYED_TRY_S_MIN = 1.0
+"""An attempt with an idempotency key gets at least this long, because cutting it short makes its outcome unknown."""
+
+_MESSAGES: dict[type[KvstoreError], str] = {
+    NoNodeReachable: "No node could be reached, so nothing was applied: {}.",
+    ReadFailed: "No node gave an answer: {}. Reading again is safe.",
+    ReadTimedOut: "No node gave an answer in time: {}. Reading again is safe.",
+    OutcomeUnknown: "It was sent and its answer never came, so it may be applied: {}. Read before you repeat it.",
+}
+"""The messages for errors without a response. The placeholder lists each endpoint and why it failed."""
+
+
+class RetryPolicy:
+    """The deadline and the failures of one request."""
+
+    def __init__(self, pool: NodePool, request: Request, timeout_s: float) -> None:
+        self._pool, self._request, self._timeout_s = pool, request, timeout_s
+        self._now_s = pool.loop.time
+        self.began_s = self.trouble_since_s = self._now_s()
+        self.end_s = self.began_s + request.wait_s + timeout_s
+        self.not_before_s: dict[str, float] = {}
+        """When each endpoint that failed may be tried again."""
+        self._failures: dict[str, int] = {}
+        self.unanswered: dict[str, str] = {}
+        """Why each endpoint gave no response."""
+        self.error: KvstoreError | None = None
+        self.key = key = request.idempotency_key
+        """The idempotency key of the current attempt. After a lost response it does not change any more."""
+        self.was_lost = key is not None and not request.is_key_optional and key.startswith(RANDOM_KEY)
+        """Whether an attempt may have been applied. A random key from the caller comes from an OutcomeUnknown."""
+
+    def patience_s(self) -> float:
+        """Return for how much longer attempts may start.
+
+        A lock request that no node has queued gets only the ordinary timeout, and not its whole wait.
+        """
+        patience_s = max(self._timeout_s, TIMEOUT_S) if self.was_lost else self._timeout_s
+        return min(self.end_s, self.trouble_since_s + patience_s) - self._now_s()
+
+    def has_time_for_attempt(self) -> bool:
+        """Return False if another attempt would probably end at the deadline, and so with an unknown outcome."""
+        is_known_to_have_failed = self.key is not None and self.error is not None and not self.was_lost
+        needed_s = min(KEYED_TRY_S_MIN, self._timeout_s / 10) if is_known_to_have_failed else LEFT_S_MIN
+        return self.patience_s() >= needed_s
+
+    def end_of_attempt_s(self) -> float:
+        """Return the deadline of the next attempt. If a retry is safe, half of the time is kept for it."""
+        half_s = (self.end_s - self._now_s()) / 2
+        is_split = half_s >= KEYED_TRY_S_MIN if self.key else self._request.may_repeat and not self._request.wait_s
+        return self.end_s - half_s if is_split else self.end_s
+
+    def note_failure(self, endpoint: str, error: KvstoreError, is_replay: bool) -> None:
+        """Record when this endpoint may be tried again, or raise the error that ends the request.
+
+        `is_replay` means that the error is the stored response to an earlier attempt, which every node would repeat.
+        """
+        request = self._request
+        may_go_on = isinstance(error, Unavailable | NoNodeReachable | ReadFailed) and not isinstance(error, VersionLost)
+        if isinstance(error, OutcomeUnknown):
+            self.was_lost, may_go_on = True, request.may_repeat or self.key is not None
+        if _may_mistake_retry(request, error):  # Another node may recognise the request.
+            self.error, self.not_before_s[endpoint] = error, math.inf
+            return
+        if self._is_in_doubt:
+            is_final = is_replay or error.fields.get("interrupted") or error.code == "idempotency-key-reused"
+            if isinstance(error, ConditionFailed) or is_final:
+                raise error
+            if not may_go_on and not refuses_key(error):
+                raise self._still_unknown(error) from error
+        elif not may_go_on:
+            if self.was_lost and request.done_if is not None and isinstance(error, request.done_if):
+                raise AppliedBefore from error
+            if self.was_lost and isinstance(error, (NotAllowed, request.unknown_if or ())):
+                detail = f"An answer was lost, and what it was to may be applied: asked again, a node said: {error}"
+                raise OutcomeUnknown(detail, **error.fields) from error
+            raise self._explained(error)
+        # A node's response tells the caller more than a failure to reach another node.
+        if self.error is None or not isinstance(error, NoNodeReachable) or isinstance(self.error, NoNodeReachable):
+            self.error = error
+        self._failures[endpoint] = self._failures.get(endpoint, 0) + 1
+        pause_s = min(FIRST_PAUSE_S * 2.0 ** min(self._failures[endpoint], DOUBLINGS_MAX), LONGEST_PAUSE_S)
+        pause_s = max(pause_s * self._pool.random.uniform(0.5, 1.0), error.fields.get("retry_after", 0.0))
+        is_hopeless = not (self._pool.is_patient or self._is_in_doubt) or "is_lasting" in error.fields
+        self.not_before_s[endpoint] = math.inf if is_hopeless else self._now_s() + pause_s
+
+    def final_error(self) -> KvstoreError:
+        """Return the error for a request that has no time or no node left."""
+        if self.error is None:
+            return self.unsent(NotApplied(f"No time was left to ask a node; {self._timeout_s:g} s is too short."))
+        if self._is_in_doubt:
+            return self._still_unknown(self.error)
+        error = self._explained(self.error)
+        if not self.was_lost or isinstance(error, OutcomeUnknown):
+            return error
+        return OutcomeUnknown(
+            f"An answer was lost, and no node gave another within {self._timeout_s:g} s: it may be applied. "
+            f"The last was: {error}"
+        )
+
+    def unsent(self, error: NotApplied) -> KvstoreError:
+        """Return the error for a request that was never sent. If it repeats an unknown write, that stays unknown."""
+        if not self._is_in_doubt:
+            return error
+        detail = f"{error} The earlier write with the idempotency key {self.key} may still have been applied."
+        return OutcomeUnknown(detail, outcome="unknown", idempotency_key=self.key)
+
+    @property
+    def _is_in_doubt(self) -> bool:
+        """Return True if the write may have been applied, and a retry can find out."""
+        return self.was_lost and self.key is not None
+
+    def _still_unknown(self, last: KvstoreError) -> OutcomeUnknown:
+        why = self._tried() if last.status is None else f"the last answer was {last.status} {last.code}"
+        is_request_id = (self.key or "").startswith(request_ids.PREFIX)
+        when = "at once (later writes of the key can erase the result)" if is_request_id else "within ten minutes"
+        detail = (
+            f"It was sent and no node said what became of it, so it may be applied: {why}. To find out, send the same "
+            f"again {when}, with the idempotency key {self.key}"
+        )
+        fields = {**last.fields, "outcome": "unknown", "idempotency_key": self.key}
+        status = last.status if isinstance(last, OutcomeUnknown) else None
+        return OutcomeUnknown(detail, status=status, receipt=last.receipt, **fields)
+
+    def _explained(self, error: KvstoreError) -> KvstoreError:
+        """Return a node's error as it is. For any other error, list the endpoints that were tried."""
+        if error.status is not None:
+            return error
+        return type(error)(_MESSAGES[type(error)].format(self._tried()), tried=dict(self.unanswered))
+
+    def _tried(self) -> str:
+        return "; ".join(f"{endpoint}: {why}" for endpoint, why in self.unanswered.items())
+
+
+def refuses_key(error: KvstoreError) -> bool:
+    """Return True if the node does not accept an idempotency key with this request, or not at present."""
+    return error.code == "bad-parameter" and error.fields.get("parameter") == "idempotency"
+
+
+def _may_mistake_retry(request: Request, error: KvstoreError) -> bool:
+    """Return whether an older node may have reported a reused key only because its settings differ from another's."""
+    depends_on_settings = request.path in (TXN, BATCH, LISTING) or request.path.startswith(APPEND)
+    return depends_on_settings and error.code == "idempotency-key-reused" and "fingerprint_version" not in error.fields

@@ -1,0 +1,111 @@
+"""The events of a cluster: from one node for as long as it tells any, then from the next, where that one left off."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from base64 import b64decode
+from collections.abc import AsyncGenerator
+from contextlib import aclosing
+from urllib.parse import quote, urlencode
+
+import aiohttp
+import orjson
+
+from kvstore.api.paths import EVENT_STREAM, WATCH
+from kvstore.backends.cluster.connections import NodeAnswer
+from kvstore.backends.cluster.nodes import Nodes
+from kvstore.backends.cluster.responses import error_of_fields, fields_of
+from kvstore.backends.cluster.retry_policy import FIRST_PAUSE_S, LONGEST_PAUSE_S
+from kvstore.backends.events import Event, News
+from kvstore.errors import KvstoreError, NoNodeReachable, NotAllowed, ReadFailed, Unavailable
+
+SILENCE_S = 4.0
+"""A node gives a sign of life every two seconds."""
+BEGIN_TIMEOUT = "2s"
+"""So that a node which can't says why, before it is taken for silent."""
+log = logging.getLogger("kvstore.client")
+
+
+async def changes(
+    nodes: Nodes, prefix: str, after: str | None, with_values: bool, timeout_s: float
+) -> AsyncGenerator[News]:
+    """See Store.changes. Once it has begun, it retries for ever and reports each failed attempt."""
+    query = {"prefix": prefix, "values": str(with_values).lower(), "timeout": BEGIN_TIMEOUT}
+    reader, now_s = _Reader(after or ""), asyncio.get_running_loop().time
+    has_begun, deadline_s, pause_s = False, now_s() + timeout_s, FIRST_PAUSE_S
+    while True:
+        errors: dict[str, KvstoreError] = {}
+        for endpoint in list(nodes.in_order(None)):
+            try:
+                async with aclosing(_stream(nodes, endpoint, query, reader)) as stream:
+                    async for news in stream:
+                        has_begun, pause_s = True, FIRST_PAUSE_S
+                        yield news
+            except NotAllowed:
+                raise
+            except KvstoreError as error:
+                errors[endpoint] = error
+                log.info("watching elsewhere than at %s: %s", endpoint, error)
+                if has_begun:
+                    yield News((), id=reader.id, error=ReadFailed(f"{endpoint}: {error}"))
+            nodes.pass_over(endpoint)
+        may_pass = (Unavailable, NoNodeReachable, ReadFailed)
+        is_hopeless = not any(isinstance(one, may_pass) and "is_lasting" not in one.fields for one in errors.values())
+        if not has_begun and (is_hopeless or now_s() + pause_s > deadline_s):
+            tried = "; ".join(f"{endpoint}: {error}" for endpoint, error in errors.items())
+            said = (error for error in errors.values() if error.status is not None)
+            raise next(said, NoNodeReachable(f"No node could be reached, so nothing is watched: {tried}."))
+        await asyncio.sleep(pause_s * nodes.random.uniform(0.5, 1.0))
+        pause_s = min(2 * pause_s, LONGEST_PAUSE_S)
+
+
+async def _stream(nodes: Nodes, endpoint: str, query: dict[str, str], reader: _Reader) -> AsyncGenerator[News]:
+    """What one node tells, until it raises KvstoreError."""
+    headers = {"Accept": EVENT_STREAM} | ({"Last-Event-ID": quote(reader.id)} if reader.id else {})
+    target, pending = f"{WATCH}?{urlencode(query, quote_via=quote)}", bytearray()
+    try:
+        async with nodes.stream(endpoint, target, headers, SILENCE_S) as response:
+            if response.status >= 400:
+                answer = NodeAnswer(response.status, response.headers, await response.read(), endpoint)
+                raise error_of_fields(answer.status, fields_of(answer), answer.headers, True)
+            if response.content_type != EVENT_STREAM:
+                raise ReadFailed("what listens there is no node", is_lasting=True)
+            async for data in response.content.iter_any():
+                pending += data
+                if (end := pending.rfind(b"\n\n", -len(data) - 1)) >= 0:
+                    yield reader.read(bytes(pending[:end]))
+                    del pending[: end + 2]
+    except TimeoutError as error:
+        raise ReadFailed(f"it was silent for {SILENCE_S:g} s") from error
+    except (aiohttp.ClientError, OSError, ValueError, KeyError) as error:
+        raise ReadFailed(str(error) or type(error).__name__) from error
+    raise ReadFailed("it has ended the stream")
+
+
+class _Reader:
+    """Of server-sent events as nodes write them."""
+
+    def __init__(self, after: str) -> None:
+        self.id = self._first_id = after
+        """A node repeats the first until it has told all that was missed."""
+
+    def read(self, blocks: bytes) -> News:
+        """Whole ones. Raises ValueError or KeyError."""
+        events, last_id, is_reset = [], self.id, False
+        for block in blocks.split(b"\n\n"):
+            fields = dict(line.partition(b": ")[::2] for line in block.split(b"\n"))
+            last_id = fields.get(b"id", b"").decode() or last_id
+            if fields.get(b"event") == b"reset":
+                is_reset = True
+            elif b"data" in fields and not is_reset:  # behind a reset the listing tells of it
+                data = orjson.loads(fields[b"data"])
+                events.append(Event(data["key"], data["kind"], data["version"], _value(data), last_id))
+        self.id = last_id
+        return News(events, is_reset, last_id, is_current=last_id != self._first_id)
+
+
+def _value(data: dict[str, str]) -> bytes | None:
+    if "value_base64" in data:
+        return b64decode(data["value_base64"])
+    return data["value"].encode() if "value" in data else None

@@ -1,0 +1,353 @@
+"""etcd 3.4 and later as an Engine, through its JSON gateway. The methods are described in engine.py."""
+
+from __future__ import annotations
+
+import asyncio
+import io
+import math
+import os
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
+from typing import Any, TypeVar
+
+import aiohttp
+import msgspec
+
+from kvstore import errors
+from kvstore.api import addresses
+from kvstore.backends.cluster.connections import Connections
+from kvstore.backends.engines.address import Address
+from kvstore.backends.engines.engine import Cell, Change, Compacted, Found, Lease, Write
+from kvstore.backends.engines.etcd_gateway import (
+    LeaseEnded,
+    LoginEnded,
+    MessageTooLarge,
+    WatchDecoder,
+    cell_of,
+    operation_of,
+    result_of,
+    revision_of,
+)
+from kvstore.backends.engines.server_clock import corrected_offset_ms, wall_ms
+
+T = TypeVar("T")
+
+PORT = 2379
+HEAD_START_S = 0.05
+"""Of each member before the next, when one is chosen."""
+GREETING_S = 5.0
+QUIET_S = 1.0
+"""So long a watch may be silent before its member is asked whether it lives; it has as long to say so."""
+WALK_KEYS_MAX = 4_000
+"""A range of more keys is narrowed: see scan(). To walk so many costs etcd about as much as a request."""
+SCANS_MAX = 1_024
+"""Whose widths are remembered."""
+
+
+_ADVICE = {
+    "write http:// in place of https://": "write etcd+http://",
+    "the node with --tls-cert": "etcd with --cert-file",
+    "--tls-client-ca": "--trusted-ca-file",
+}
+
+
+class Etcd:
+    """The members at an address. One is asked until it fails."""
+
+    writes_max = 128
+    bytes_max = 1 << 20
+
+    def __init__(self, address: Address) -> None:
+        self._address, scheme = address, "https" if address.has_tls else "http"
+        self._members = [f"{scheme}://{addresses.Address(host, port or PORT)}" for host, port in address.members]
+        """The first is asked."""
+        self._is_chosen, self._choosing = False, asyncio.Lock()
+        self._token: str | None = None
+        self.replicas = self.clock_offset_ms = self._revision = 0
+        self._widths: dict[bytes, tuple[int, int]] = {}
+        self._http = Connections(self._members, address.credentials)
+        self._http.open()
+
+    async def ready(self) -> None:
+        """Chooses a member that answers."""
+        async with self._choosing:
+            if not self._is_chosen:
+                await self._choose()
+            if self._token is None:
+                self._token = await self._log_in()
+            if not self.replicas:
+                self.replicas = await self._count_voters()
+
+    async def _count_voters(self) -> int:
+        """Only receipts use this number, so the number of members in the address is an acceptable substitute."""
+        try:
+            listed = await self._call("cluster/member/list", {}, needs_leader=False)
+        except errors.NotAllowed:  # etcd 3.4.42, 3.5.28 and 3.6.9 list their members only to root.
+            return len(set(self._members))
+        return sum(not member.get("isLearner") for member in listed["members"])
+
+    async def close(self) -> None:
+        """Closes the connections."""
+        await self._http.close()
+
+    # -- keys ------------------------------------------------------------------------------------------------------
+
+    async def read(self, keys: Sequence[bytes], *, is_strong: bool = True, at: int = 0) -> Found:
+        """In as many transactions as it takes, the later ones at the revision of the first."""
+        cells: list[Cell] = []
+        begin, step = 0, self.writes_max
+        while some := keys[begin : begin + step]:
+            how = {"serializable": not is_strong, "revision": at}
+            ranges = [{"request_range": {"key": key, **how}} for key in some]
+            try:
+                answer = await self._call("kv/txn", {"success": ranges}, needs_leader=is_strong)
+            except errors.DiskFull:  # a full etcd refuses even transactions that only read
+                return await self._read_one_by_one(keys, is_strong, at)
+            except errors.TooLarge:  # The response is too large for the gateway, or --max-txn-ops is lower than usual.
+                if not (step := len(some) // 2):
+                    raise
+                continue
+            cells += [cell_of(kv) for one in answer["responses"] for kv in one["response_range"].get("kvs", ())]
+            at, begin = at or revision_of(answer), begin + len(some)
+        return Found(cells, at)
+
+    async def _read_one_by_one(self, keys: Sequence[bytes], is_strong: bool, at: int) -> Found:
+        cells: list[Cell] = []
+        for key in keys:
+            found = await self.scan(key, key + b"\0", 1, is_strong=is_strong, at=at)
+            cells, at = cells + found.cells, found.revision
+        return Found(cells, at)
+
+    async def scan(
+        self, first: bytes, end: bytes, limit: int, *, is_strong: bool = True, at: int = 0, with_values: bool = True
+    ) -> Found:
+        """etcd walks the whole range to count it, whatever the limit, which makes a long listing quadratic.
+
+        So a scan that goes on from another asks only for keys that share `depth` bytes with its first: more bytes
+        while there are too many such keys, and fewer, in growing strides, when they run out.
+        """
+        depth, stride = self._widths.get(first, (0, 1))  # stays, for a repetition or a listing beside this one
+        shared = first[:depth].rstrip(b"\xff")
+        stop = min(end, shared[:-1] + bytes([shared[-1] + 1])) if shared else end
+        how = {"serializable": not is_strong, "revision": at, "keys_only": not with_values}
+        answer = await self._range({"key": first, "range_end": stop, **how}, limit, is_strong)
+        cells, revision = [*map(cell_of, answer.get("kvs", ()))], at or revision_of(answer)
+        if answer.get("more"):
+            following, stride = cells[-1].key + b"\0", 1
+            if int(answer["count"]) > WALK_KEYS_MAX:
+                common = os.path.commonprefix([cells[0].key, following])  # noqa: RUF071 - byte by byte is meant
+                depth = max(depth + 1, (depth + len(common)) // 2)
+        elif stop == end:
+            return Found(cells, revision)
+        else:
+            following, depth, stride = stop, max(0, depth - stride), 1 if cells else 2 * stride
+        self._widths[following] = depth, stride
+        if cells:  # a page that is full here goes on behind its last key
+            self._widths[cells[-1].key + b"\0"] = depth, stride
+        while len(self._widths) > SCANS_MAX:
+            del self._widths[next(iter(self._widths))]
+        return Found(cells, revision, following)
+
+    async def _range(self, request: Mapping[str, object], limit: int, is_strong: bool) -> Any:
+        """Send a range request, and lower its limit until the response fits through the gateway."""
+        while True:
+            try:
+                return await self._call("kv/range", {**request, "limit": limit}, needs_leader=is_strong)
+            except MessageTooLarge:
+                if limit == 1:
+                    raise
+                limit = max(1, limit // 4)
+
+    async def commit(self, expected: Mapping[bytes, int], writes: Sequence[Write]) -> int | None:
+        """One transaction."""
+        compare = [{"key": key, "target": "MOD", "mod_revision": revision} for key, revision in expected.items()]
+        before = self._revision
+        try:
+            answer = await self._call("kv/txn", {"compare": compare, "success": [*map(operation_of, writes)]})
+        except LeaseEnded:
+            return None
+        except errors.DiskFull as full:  # etcd says so of the write that has just filled it, too
+            if await self._is_unchanged(writes[-1].key, before):
+                raise
+            raise errors.OutcomeUnknown("it is full") from full
+        return revision_of(answer) if answer.get("succeeded") else None
+
+    async def _is_unchanged(self, key: bytes, since: int) -> bool:
+        with suppress(errors.KvstoreError):
+            return all(cell.revision <= since for cell in (await self.read([key])).cells)
+        return False
+
+    async def changes(self, first: bytes, end: bytes, after: int) -> AsyncGenerator[list[Change]]:
+        """Begins a revision early: a watch from the very revision of a compaction misses its deletions unnoticed."""
+        span, member, token = {"key": first, "range_end": end}, self._members[0], self._token
+        request = {"create_request": {**span, "start_revision": after, "prev_kv": True, "fragment": True}}
+        try:
+            async with self._asking(member), AsyncExitStack() as stack:
+                answer = await self._alive(member, stack.enter_async_context(self._post(member, "watch", request)))
+                decoder = WatchDecoder()
+                while (chunk := await self._next_chunk(member, answer)) != b"":
+                    changes = decoder.feed(chunk) if chunk else []
+                    if changes or chunk is None or decoder.is_idle:
+                        yield [change for change in changes if change.revision > after]
+                decoder.finish()
+        except MessageTooLarge as error:  # The watch can only continue by listing its keys again.
+            raise Compacted(error.detail) from error
+        except errors.NotAllowed as refusal:
+            # Up to 3.4.21 and 3.5.5, etcd also says "permission denied" to a watch whose login has expired.
+            # A range request after a new login needs the same permission, so it fails only if that is really missing.
+            self._token = None if self._token == token else self._token
+            try:
+                await self._alive(member, self.ready())
+                await self._alive(member, self._range({**span, "keys_only": True}, 1, is_strong=True))
+            except TimeoutError:
+                self._turn_from(member)
+            raise LoginEnded(refusal.detail) from None
+
+    async def _next_chunk(self, member: str, answer: aiohttp.ClientResponse) -> bytes | None:
+        """Return the next bytes of a stream, b"" at its end, or None if the member is alive but has sent nothing."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(QUIET_S):
+                return await answer.content.readany()
+        await self._require_alive(member)
+        return None
+
+    # -- leases ----------------------------------------------------------------------------------------------------
+
+    async def lease(self, ttl_s: float) -> Lease:
+        """Of whole seconds, and one and a half election timeouts at least."""
+        answer = await self._call("lease/grant", {"TTL": math.ceil(ttl_s)})
+        return Lease(int(answer["ID"]), int(answer["TTL"]))
+
+    async def renew(self, lease: int) -> bool:
+        """A stream of one request."""
+        return int((await self._call("lease/keepalive", {"ID": str(lease)})).get("TTL", 0)) > 0
+
+    async def revoke(self, lease: int) -> None:
+        """Deletes its keys."""
+        with suppress(LeaseEnded):
+            await self._call("lease/revoke", {"ID": str(lease)})
+
+    async def left_s(self, lease: int) -> float:
+        """In whole seconds, rounded down. A leader that has not taken the leases over yet says "for ever"."""
+        answer = await self._call("lease/timetolive", {"ID": str(lease)})
+        return max(0.0, min(float(answer.get("TTL", 0)), float(answer.get("grantedTTL", 0))))
+
+    # -- members ---------------------------------------------------------------------------------------------------
+
+    async def _call(self, path: str, request: object, *, needs_leader: bool = True) -> Any:
+        member, sent_ms = self._members[0], wall_ms()
+        try:
+            async with self._asking(member), self._post(member, path, request, needs_leader) as answer:
+                date = answer.headers.get("Date", "")
+                self.clock_offset_ms = corrected_offset_ms(self.clock_offset_ms, date, sent_ms)
+                result = result_of(await answer.read())
+        except asyncio.CancelledError:
+            self._turn_from(member)
+            raise
+        self._revision = max(self._revision, revision_of(result))
+        return result
+
+    def _post(
+        self, member: str, path: str, request: object, needs_leader: bool = True
+    ) -> AbstractAsyncContextManager[aiohttp.ClientResponse]:
+        headers = {"Content-Type": "application/json"}
+        if needs_leader:  # a member that is cut off then refuses at once, and ends its watches
+            headers["Grpc-Metadata-Hasleader"] = "true"
+        if self._token:
+            headers["Authorization"] = self._token
+        body = io.BytesIO(msgspec.json.encode(request))
+        return self._http.request(member, "POST", f"/v3/{path}", aiohttp.ClientTimeout(), headers, body, False)
+
+    @asynccontextmanager
+    async def _asking(self, member: str) -> AsyncIterator[None]:
+        """Says what a failure means for the data, and sees to it that the next try goes better."""
+        token = self._token
+        try:
+            yield
+        except LoginEnded:
+            self._token = None if self._token == token else self._token
+            raise
+        except errors.NotAllowed as refusal:
+            if token or not self._login()[0] or "user name is empty" not in refusal.detail:
+                raise
+            self._token = self._token or None  # it was sent between two logins, or before etcd asked for any
+            raise LoginEnded(refusal.detail) from None
+        except (errors.Unavailable, errors.OutcomeUnknown):
+            self._turn_from(member)
+            raise
+        except errors.NoNodeReachable as fault:
+            self._turn_from(member)
+            raise errors.Unavailable(f"{member} is out of reach ({fault}); nothing was sent. Try again.") from fault
+        except (aiohttp.ClientError, OSError) as error:
+            self._turn_from(member)
+            raise errors.OutcomeUnknown(f"the answer of {member} broke off") from error
+
+    def _turn_from(self, member: str) -> None:
+        if self._members[0] == member:
+            self._members, self._is_chosen = [*self._members[1:], member], False
+
+    async def _choose(self) -> None:
+        async def greeted(place: int, member: str) -> tuple[str, errors.KvstoreError | None]:
+            await asyncio.sleep(place * HEAD_START_S)
+            return member, await self._fault_of(member)
+
+        greetings, faults = [asyncio.ensure_future(greeted(*one)) for one in enumerate(self._members)], {}
+        try:
+            for greeting in asyncio.as_completed(greetings):
+                member, fault = await greeting
+                if fault is None:
+                    self._members.sort(key=lambda one: one != member)
+                    self._is_chosen = True
+                    return
+                faults[member] = fault
+        finally:
+            for task in greetings:
+                task.cancel()
+        raise _unreachable(faults)
+
+    async def _fault_of(self, member: str) -> errors.KvstoreError | None:
+        try:
+            answer = await self._http.ask(member, "GET", "/version", GREETING_S, with_token=False)
+        except errors.KvstoreError as fault:
+            return fault
+        return None if b"etcdserver" in answer.body else errors.NoNodeReachable("what answers there is no etcd")
+
+    async def _alive(self, member: str, work: Awaitable[T]) -> T:
+        """Waits for as long as the member shows signs of life. Raises TimeoutError."""
+        task = asyncio.ensure_future(work)
+        try:
+            while not (await asyncio.wait([task], timeout=QUIET_S))[0]:
+                await self._require_alive(member)
+            return task.result()
+        finally:
+            if not task.cancel() and not task.cancelled():
+                task.exception()  # it is heard of, also where the member was given up first
+
+    async def _require_alive(self, member: str) -> None:
+        async with asyncio.timeout(QUIET_S):
+            if await self._fault_of(member):
+                raise TimeoutError
+
+    def _login(self) -> tuple[str, str]:
+        user, _, password = os.environ.get("ETCDCTL_USER", "").partition(":")
+        if self._address.user:
+            user, password = self._address.user, self._address.password
+        return user, password or os.environ.get("ETCDCTL_PASSWORD", "")
+
+    async def _log_in(self) -> str:
+        """The token; empty where there is no user, or etcd asks for none."""
+        user, password = self._login()
+        with suppress(errors.Unsupported):
+            if user:
+                return str((await self._call("auth/authenticate", {"name": user, "password": password}))["token"])
+        return ""
+
+
+def _unreachable(faults: Mapping[str, errors.KvstoreError]) -> errors.NoNodeReachable:
+    why = "; ".join(f"{member}: {fault}" for member, fault in faults.items())
+    for of_nodes, of_etcd in _ADVICE.items():
+        why = why.replace(of_nodes, of_etcd)
+    return errors.NoNodeReachable(
+        f"No member of etcd could be asked, and nothing was sent ({why}). See whether they run, and whether with TLS.",
+        is_lasting=all(fault.fields.get("is_lasting") for fault in faults.values()),
+    )

@@ -1,0 +1,169 @@
+"""Enforces the expiry time of a value when its lease lasts longer.
+
+etcd restarts the countdown of every lease when it elects a leader, so a lease alone can keep a value forever. The
+expiry time in the value's note (layout.py) decides whether the value exists. The lease only frees the space.
+"""
+
+from __future__ import annotations
+
+import heapq
+import time
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
+from itertools import islice
+from math import inf
+from typing import Literal
+
+from kvstore.api.limits import LIST_LIMIT_MAX
+from kvstore.backends.engines import layout
+from kvstore.backends.engines.calls import Call, each
+from kvstore.backends.engines.engine import Cell, Change, Compacted, LeasedPut, Write
+from kvstore.backends.engines.layout import DELETED, EXPIRED, NOTE, Note
+from kvstore.backends.events import Event
+from kvstore.errors import DiskFull, NotAllowed, TooLarge
+from kvstore.storage.ballot import version_text
+
+GRACE_MS = 1_500
+"""A watch gives the engine this long to delete an expired key before it reports the expiry itself."""
+TRACKED_MAX = 10_000
+"""A watch remembers about this many expiry times, the earliest ones. It scans the notes again when they have passed."""
+POLL_S, SCAN_S = 0.5, 0.1
+"""A watch looks for overdue values at most every POLL_S, and each time spends about SCAN_S on an unfinished scan."""
+_Notes = dict[tuple[bytes, int], Cell]
+"""Notes by the key and the revision of their value."""
+
+
+def is_expired(cell: Cell, notes: Mapping[bytes, Cell], now_ms: int) -> bool:
+    """Return whether the value is past its expiry time. Values that other programs wrote have no such time."""
+    return 0 < layout.note_of(cell, notes).expires_at_ms <= now_ms
+
+
+async def delete_expired(call: Call, cells: Sequence[Cell]) -> bool:
+    """Delete expired values unless they have changed. Return False if the engine does not allow the deletion."""
+    writes = [Write(prefix + cell.key, None) for cell in cells for prefix in (b"", NOTE)]
+    expected = {cell.key: cell.revision for cell in cells}
+    try:
+        await call.ask(call.engine.commit, expected, [*writes, Write(DELETED, EXPIRED)])
+    except TooLarge:
+        half = len(cells) // 2
+        return half > 0 and await delete_expired(call, cells[:half]) and await delete_expired(call, cells[half:])
+    except (NotAllowed, DiskFull):
+        return False
+    return True
+
+
+class ExpiryTracker:
+    """Finds the values under a watched prefix that have expired but are still stored. It only reads."""
+
+    def __init__(self, call: Call, prefix: bytes, began_at: int) -> None:
+        """`began_at` is the engine's revision when the watch began. Changes up to it are replayed history."""
+        self._call, self._began_at = call, began_at
+        self._first, self._end = layout.span(NOTE + prefix)
+        self._scan_from: bytes | None = self._first
+        self._rescan_at_ms = inf
+        self._next_poll_s = 0.0
+        self._pending: dict[bytes, tuple[int, int]] = {}
+        """The expiry time and the revision of each tracked key."""
+        self._reported: dict[bytes, int] = {}
+        """The revision of each stored value whose expiry has been reported."""
+
+    async def observe(self, changes: Sequence[Change]) -> Callable[[Event], Event | None]:
+        """Track these changes, and return a function that corrects their events, or returns None to drop one.
+
+        The put of a value that has already expired becomes an `expire` event, or is dropped if a later change follows.
+        An expiry that was reported before the engine deleted the key is not reported again.
+        """
+        puts = [change for change in changes if isinstance(change, LeasedPut)]
+        stored = await self._read_notes({put.key for put in puts}, 0) if puts else {}
+        notes, now_ms = stored | await self._read_replaced_notes(puts, stored), self._call.now_ms()
+        kinds: dict[tuple[str, str, str], Literal["expire"] | None] = {}
+        for key, value, revision, before in changes:
+            self._pending.pop(key, None)
+            reported = self._reported.pop(key, None)
+            if value is None and before is not None and before.revision == reported:
+                kinds[key.decode(), "expire", version_text(reported)] = None
+            elif (note := notes.get((key, revision))) and 0 < self._track(note) <= now_ms:
+                is_stored = (key, revision) in stored
+                kinds[key.decode(), "put", version_text(revision)] = "expire" if is_stored else None
+                if is_stored:
+                    self._pending.pop(key, None)
+                    self._reported[key] = revision
+
+        def corrected(event: Event) -> Event | None:
+            kind = kinds.get((event.key, event.kind, event.version), event.kind)
+            return event if kind == event.kind else kind and Event(event.key, kind, event.version, None, event.id)
+
+        return corrected
+
+    async def overdue(self, position: int, event_id: str) -> list[Event]:
+        """Return an `expire` event, once, for each value that has expired and that the engine has not deleted.
+
+        The watch has reported all changes up to the revision `position`, and `event_id` resumes it from there.
+        """
+        if time.monotonic() < self._next_poll_s:
+            return []
+        call, due_ms = self._call, self._call.now_ms() - GRACE_MS
+        await self._scan(due_ms)
+        due = {key: at for key, (end_ms, at) in self._pending.items() if end_ms <= due_ms and at <= position}
+        # The watch may be behind: a value that was given a new TTL in time has another revision by now.
+        stored = await each(lambda key: call.ask(self._revision_of, key), islice(due, LIST_LIMIT_MAX))
+        for key in stored:
+            del self._pending[key]
+        expired = {key: revision for key, revision in sorted(stored.items()) if revision == due[key]}
+        self._reported |= expired
+        self._next_poll_s = time.monotonic() + POLL_S
+        return [Event(key.decode(), "expire", version_text(at), None, event_id) for key, at in expired.items()]
+
+    async def _revision_of(self, key: bytes) -> int:
+        found = await self._call.engine.scan(key, key + b"\0", 1, with_values=False)
+        return found.cells[0].revision if found.cells else 0
+
+    async def _scan(self, due_ms: int) -> None:
+        if self._scan_from is None and self._rescan_at_ms <= due_ms and len(self._pending) < TRACKED_MAX:
+            self._scan_from, self._rescan_at_ms = self._first, inf
+        call, stop_s = self._call, time.monotonic() + SCAN_S
+        while self._scan_from is not None and time.monotonic() < stop_s:
+            try:
+                found = await call.ask(call.engine.scan, self._scan_from, self._end, LIST_LIMIT_MAX)
+            except NotAllowed:  # This user may not read notes, so only the leases end its values.
+                self._scan_from = None
+                return
+            for note in found.cells:
+                if layout.is_shown(note.key.removeprefix(NOTE)):
+                    self._track(note)
+            self._scan_from = found.next
+
+    def _track(self, note: Cell) -> int:
+        """Remember the expiry time in this note and return it. 0 means that the value does not expire."""
+        key, end_ms = note.key.removeprefix(NOTE), layout.decoded(note, Note).expires_at_ms
+        if 0 < end_ms < self._rescan_at_ms and self._reported.get(key) != note.revision:
+            self._pending[key] = end_ms, note.revision
+            if len(self._pending) > 2 * TRACKED_MAX:
+                *kept, (_, (first_dropped_ms, _)) = heapq.nsmallest(
+                    TRACKED_MAX + 1, self._pending.items(), key=lambda item: item[1]
+                )
+                self._pending, self._rescan_at_ms = dict(kept), min(self._rescan_at_ms, first_dropped_ms)
+        return end_ms
+
+    async def _read_replaced_notes(self, puts: Sequence[Change], stored: _Notes) -> _Notes:
+        """Read the notes of replayed puts whose values have been replaced or deleted since.
+
+        Live changes are not worth a read each, because the event that replaced the value follows immediately.
+        """
+        replaced: defaultdict[int, list[bytes]] = defaultdict(list)
+        for put in puts:
+            if put.revision <= self._began_at and (put.key, put.revision) not in stored:
+                replaced[put.revision].append(put.key)
+        found = await each(lambda at: self._read_notes(replaced[at], at), replaced)
+        return {place: note for notes in found.values() for place, note in notes.items()}
+
+    async def _read_notes(self, keys: Iterable[bytes], at: int) -> _Notes:
+        async def read() -> list[Cell]:
+            # The member that sent the changes has applied them, so the read needs no quorum.
+            with suppress(Compacted, NotAllowed):
+                return (await self._call.engine.read(wanted, is_strong=False, at=at)).cells
+            return []
+
+        wanted = [NOTE + key for key in keys]
+        return {(note.key.removeprefix(NOTE), note.revision): note for note in await self._call.ask(read)}

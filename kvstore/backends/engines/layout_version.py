@@ -1,0 +1,63 @@
+"""Checks and records the format version of the key layout that layout.py describes.
+
+A store without the version key has version 1, because the first release did not write that key.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from contextlib import suppress
+
+import msgspec
+
+from kvstore.backends.engines import layout
+from kvstore.backends.engines.engine import Engine, Write
+from kvstore.errors import KvstoreError, NotAllowed, Unsupported
+
+VERSION = 1
+RECHECK_S = 60.0
+"""A running client reads the version again after this time, in case a newer release has migrated the store."""
+
+
+class _Stored(msgspec.Struct):
+    version: int
+
+
+class LayoutVersion:
+    """What one client knows about the layout version of its store."""
+
+    def __init__(self) -> None:
+        self._valid_until_s = 0.0
+        self._is_missing = False
+
+    @property
+    def needs_check(self) -> bool:
+        """Whether check() must be called before the next request."""
+        return time.monotonic() >= self._valid_until_s
+
+    async def check(self, engine: Engine) -> None:
+        """Raise Unsupported if the store has a layout that this release does not know."""
+        # A user who may not read the version key can still use the keys that it has permissions for.
+        with suppress(NotAllowed):
+            cells = (await engine.read([layout.FORMAT], is_strong=False)).cells  # This works without a quorum.
+            self._is_missing = not cells
+            if cells and (version := layout.decoded(cells[0], _Stored).version) != VERSION:
+                raise Unsupported(
+                    f"The keys in this store have layout version {version} (see {layout.FORMAT.decode()}), but this "
+                    f"release of kvstore supports only version {VERSION}; nothing was done. Upgrade kvstore.",
+                    feature="layout-version",
+                )
+        self._valid_until_s = time.monotonic() + RECHECK_S
+
+    async def record(self, engine: Engine, timeout_s: float) -> None:
+        """Create the version key if it is missing. This follows a successful write, so readers never write it.
+
+        A failure is ignored: a missing key means the same version, and the next check leads to another attempt.
+        """
+        if not self._is_missing:
+            return
+        self._is_missing = False
+        with suppress(KvstoreError, TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                await engine.commit({layout.FORMAT: 0}, [Write(layout.FORMAT, msgspec.json.encode(_Stored(VERSION)))])

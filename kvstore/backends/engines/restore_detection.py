@@ -1,0 +1,85 @@
+"""Detects that an engine was restored from a snapshot while a watch was away.
+
+A restored engine uses the revisions after its snapshot a second time, so a revision alone does not identify a state.
+A watch therefore keeps a fingerprint of its prefix: a hash of every key with its revision, and of the values that the
+newest revision wrote. Each change updates the fingerprint in constant time and memory. Before the watch continues from
+a revision, it reads the prefix at that revision and compares the two fingerprints.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterable
+from hashlib import blake2b
+from typing import Any, NamedTuple
+
+from kvstore.api.limits import LIST_LIMIT_MAX
+from kvstore.backends.engines import layout
+from kvstore.backends.engines.calls import Call
+from kvstore.backends.engines.engine import Change, Compacted, Found
+
+
+class Fingerprint(NamedTuple):
+    """The state of a prefix at one revision. Each hash is the XOR of one hash per key."""
+
+    revision: int
+    keys_hash: int = 0
+    values_hash: int = 0
+
+    @property
+    def digest(self) -> str:
+        """Both hashes as 16 hexadecimal digits."""
+        return f"{self.keys_hash ^ self.values_hash:016x}"
+
+    def after(self, revision: int, changes: Iterable[Change]) -> Fingerprint:
+        """Return the fingerprint after all changes of one revision. A revision that is already included is ignored."""
+        if revision <= self.revision:
+            return self
+        keys_hash, values_hash = self.keys_hash, 0
+        for key, value, _, before in changes:
+            if before is not None:
+                keys_hash ^= _key_hash(key, before.revision)
+            if value is not None:
+                keys_hash ^= _key_hash(key, revision)
+                values_hash ^= _value_hash(key, value)
+        return Fingerprint(revision, keys_hash, values_hash)
+
+
+async def read_fingerprint(call: Call, prefix: bytes, revision: int) -> Fingerprint:
+    """Compute the fingerprint from the engine's keys. Each request gets the call's full timeout. Raises Compacted."""
+    first, end = layout.span(prefix)
+    reserved, after_reserved = layout.span(layout.RESERVED)
+    keys_hash = values_hash = 0
+    for low, high in ((first, min(end, reserved)), (max(first, after_reserved), end)):
+        start: bytes | None = low
+        while start is not None and start < high:
+            call.begin()
+            found = await _read_history(
+                call, call.engine.scan, start, high, LIST_LIMIT_MAX, at=revision, with_values=False
+            )
+            cells, start = [cell for cell in found.cells if layout.is_shown(cell.key)], found.next
+            for cell in cells:
+                keys_hash ^= _key_hash(cell.key, cell.revision)
+            if newest := [cell.key for cell in cells if cell.revision == revision]:
+                for cell in (await _read_history(call, call.engine.read, newest, at=revision)).cells:
+                    values_hash ^= _value_hash(cell.key, cell.value)
+    return Fingerprint(revision, keys_hash, values_hash)
+
+
+async def _read_history(call: Call, read: Callable[..., Awaitable[Found]], *arguments: Any, **named: Any) -> Found:
+    """Read at a fixed revision. A compacted revision never comes back, so that error is not retried."""
+
+    async def attempt() -> Found:
+        try:
+            return await read(*arguments, **named)
+        except Compacted as error:
+            raise Compacted(error.detail, is_lasting=True) from None
+
+    return await call.ask(attempt)
+
+
+def _key_hash(key: bytes, revision: int) -> int:
+    return int.from_bytes(blake2b(b"%b\0%d" % (key, revision), digest_size=8, person=b"key").digest())
+
+
+def _value_hash(key: bytes, value: bytes) -> int:
+    return int.from_bytes(blake2b(key + b"\0" + value, digest_size=8, person=b"value").digest())

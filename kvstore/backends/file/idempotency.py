@@ -1,0 +1,76 @@
+"""Idempotency keys in a file: the results of a write are committed with it, and told again for ten minutes.
+
+They stand in registers, which no listing shows, so a version that knows nothing of them shares the file as ever. A
+record has two entries: the results with the legacy fingerprint, and the versioned fingerprint. Each entry has a second
+register that says when it expires. An older release reads only the first entry, and deletes both when they expire.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from hashlib import blake2b
+from typing import Any
+
+import msgspec
+
+from kvstore.api.idempotency import legacy
+from kvstore.api.idempotency.fingerprints import Fingerprints
+from kvstore.backends import local_ops
+from kvstore.backends.file.entries import SWEEP_MAX, Step
+from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.protocol.disk_full import REGISTER
+from kvstore.cluster.protocol.intents import VERDICT_KEPT_MS
+from kvstore.errors import KvstoreError
+from kvstore.storage.shared_file.rows import Cell
+from kvstore.storage.shared_file.transaction import Reading, Writing
+
+Work = Callable[[Writing, int], list[Any]]
+"""(file, now_ms) -> results, refusals among them."""
+_DIGEST_BYTES = 16
+_ANSWER, _UNTIL = REGISTER + b"answer/", REGISTER + b"answer-until/"
+
+
+def once(idempotency_key: str, request: Fingerprints, work: Work, file: Writing, now_ms: int) -> list[Any]:
+    """Do the work unless this key has a record, and return the first call's results. Raises KvstoreError."""
+    for until, _ in file.registers(_UNTIL, _until(now_ms), SWEEP_MAX):
+        file.drop_register(until)
+        file.drop_register(_ANSWER + until[-_DIGEST_BYTES:])
+    if (results := recorded(idempotency_key, request, file)) is not None:
+        return results
+    results = work(file, now_ms)
+    contents = msgspec.json.encode([*map(local_ops.packed, results)]), request.versioned
+    for name, content in zip(_names(idempotency_key), contents, strict=True):
+        file.put_register(_ANSWER + name, Cell(content, request.legacy))
+        file.put_register(_until(now_ms + VERDICT_KEPT_MS) + name, Cell())
+    return results
+
+
+def recorded(idempotency_key: str, request: Fingerprints, file: Reading) -> list[Any] | None:
+    """Return the results of the first call with this key, if any. Raises KvstoreError if that was another call."""
+    results, versioned = (file.register(_ANSWER + name) for name in _names(idempotency_key))
+    if results.value is None:
+        return None
+    # The two entries may be deleted at different times, so the second can be left from an earlier use of the key.
+    belongs = versioned.beside == results.beside
+    request.require_same((versioned.value or b"") if belongs else b"", results.beside or b"")
+    return [*map(local_ops.unpacked, msgspec.json.decode(results.value))]
+
+
+def fingerprints_of(versioned: bytes, steps: Sequence[Step], level: Level) -> Fingerprints:
+    """Add the legacy fingerprints of a put, a delete or a batch, which depended on the consistency level."""
+    at_level = partial(legacy.file_operations, steps)
+    has_refusals = any(isinstance(step, KvstoreError) for step in steps)  # their wording was hashed, too
+    return Fingerprints(versioned, at_level(level.value), lambda: map(at_level, legacy.LEVELS), not has_refusals)
+
+
+def _names(idempotency_key: str) -> tuple[bytes, bytes]:
+    return _digest(idempotency_key), _digest(f"{idempotency_key}\0fingerprint")
+
+
+def _until(unix_ms: int) -> bytes:
+    return _UNTIL + b"%020d" % unix_ms
+
+
+def _digest(text: str) -> bytes:
+    return blake2b(text.encode(), digest_size=_DIGEST_BYTES).digest()

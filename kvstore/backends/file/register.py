@@ -1,0 +1,350 @@
+"""FileRegister: a register that is a row of the file. Its atomic step is a transaction that nobody else can be in.
+
+Waiting for a lock in shared memory (Wait): nobody can wake who waits, so it looks again and again. Looking takes no
+write lock. The register is changed only when a try may succeed, or when it is time to say that somebody still waits: so
+a hundred who wait hardly slow down the one that holds the lock.
+
+Notes: what stands beside a lock's register in the file, and is no part of the lock.
+
+    seen    since when each grant stands as it does. A process that comes later need not watch a dead holder's lease
+            from its beginning: one that is started every minute, and tries once, would never get the lock.
+    line    who waits, in order of arrival, each with the moment it was last heard of. Shared memory promises no
+            order: without a line, who releases a lock and wants it again gets it nearly every time.
+
+Safety rests on neither: the lock grants only where a permit is left, or over grants whose lease is over; a line that is
+lost, or is full of the dead, costs time. All moments are of one era; of another era nothing is believed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import os
+import random
+import secrets
+from collections.abc import Mapping
+from pathlib import Path
+
+import msgspec
+
+from kvstore.api.error_mapping import lock_held
+from kvstore.backends.file.boot_id import boot_id
+from kvstore.backends.file.transaction_runner import Attempts
+from kvstore.cluster.model.locks.lease_tracker import LeaseWatch
+from kvstore.cluster.model.locks.lock import Lock
+from kvstore.cluster.model.locks.register import Changed, Function, MayBeChanged, NotChanged
+from kvstore.cluster.model.locks.state import Grant, Identity, LockState, Wish, acquired
+from kvstore.cluster.model.locks.state import decode as state_of
+from kvstore.cluster.runtime.clock import Clock
+from kvstore.storage.engine import CommitFailed, StorageError
+from kvstore.storage.shared_file.errors import FileBusy
+from kvstore.storage.shared_file.rows import Cell
+from kvstore.storage.shared_file.transaction import Writing
+
+# -- moments -----------------------------------------------------------------------------------------------------------
+# The kernel's monotonic clock is the same for all processes of a host from one boot to the next, but for those in a
+# time namespace of their own. So a moment that one process wrote down means something to another of the same era, and
+# nothing to any other.
+
+_TIME_NAMESPACE = Path("/proc/self/ns/time")
+
+
+def era_of_host() -> str:
+    """The boot, and the time namespace; where the system does not tell, an era of this process alone."""
+    try:
+        boot = boot_id()
+    except OSError:
+        return secrets.token_hex(8)
+    try:
+        namespace = os.readlink(_TIME_NAMESPACE)
+    except OSError:  # macOS and Linux before 5.6 have no time namespaces
+        namespace = ""
+    return f"{boot} {namespace}"
+
+
+# -- notes -------------------------------------------------------------------------------------------------------------
+
+HEARTBEAT_MS = 400
+"""How often those who wait say that they still do."""
+SILENT_MS = 1_500
+"""Who was not heard of for so long is passed over: it has died, or was stopped."""
+
+
+class Waiter(msgspec.Struct, frozen=True, array_like=True):
+    """Somebody in the line."""
+
+    token: bytes
+    """The digest of the token that it wishes to hold the lock by."""
+    owner: str
+    heard_ms: int
+
+
+class Notes(msgspec.Struct, frozen=True, array_like=True):
+    """What stands beside the register."""
+
+    era: str = ""
+    seen: tuple[tuple[int, int, int], ...] = ()
+    """(fence, renewals, since when in milliseconds of the era) of each grant."""
+    line: tuple[Waiter, ...] = ()
+
+    def since(self) -> Mapping[Identity, int]:
+        """Since when the grants stand, by their identity."""
+        return {(fence, renewals): since_ms for fence, renewals, since_ms in self.seen}
+
+    def is_heartbeat_due(self, token: bytes, now_ms: int) -> bool:
+        """Whether somebody who waits has not been heard of for a while; so it is when it is not in the line."""
+        waiter = next((one for one in self.line if one.token == token), None)
+        return waiter is None or now_ms - waiter.heard_ms >= HEARTBEAT_MS
+
+    def place_of(self, token: bytes) -> int:
+        """How many are in front; all, where it is not in the line."""
+        return next((place for place, one in enumerate(self.line) if one.token == token), len(self.line))
+
+    def noted(self, state: LockState, now_ms: int) -> Notes:
+        """The notes once the register holds this state: a grant that was not there before stands since now."""
+        since = self.since()
+        seen = tuple((*grant.identity, since.get(grant.identity, now_ms)) for grant in state.grants)
+        return Notes(self.era, seen, self.line)
+
+    def heard(self, token: bytes, owner: str, now_ms: int) -> Notes:
+        """The notes once somebody has said that it waits: where it stood, or at the end."""
+        if not self.is_heartbeat_due(token, now_ms):
+            return self
+        anew = Waiter(token, owner, now_ms)
+        place = self.place_of(token)
+        return Notes(self.era, self.seen, (*self.line[:place], anew, *self.line[place + 1 :]))
+
+    def without(self, token: bytes) -> Notes:
+        """The notes once somebody waits no longer."""
+        return Notes(self.era, self.seen, tuple(one for one in self.line if one.token != token))
+
+
+encode_notes = msgspec.msgpack.Encoder().encode
+"""Notes as they stand beside the register."""
+_decoder = msgspec.msgpack.Decoder(Notes)
+
+
+def decode_notes(beside: bytes | None, era: str, now_ms: int) -> Notes:
+    """The notes as of this moment: without those who are silent, and empty where they are of another era."""
+    notes = Notes() if beside is None else _decoder.decode(beside)
+    if notes.era != era:
+        return Notes(era)
+    return Notes(era, notes.seen, tuple(one for one in notes.line if now_ms - one.heard_ms <= SILENT_MS))
+
+
+FIRST_PAUSE_S = 0.005
+PAUSE_GROWTH = 0.05
+"""Of the time waited: whoever has waited for a second does not mind another twentieth of it."""
+PAUSE_S_MAX, PAUSE_S_MAX_BEHIND = 0.05, 0.1
+"""For who is first in the line, and for those behind."""
+
+
+# -- registers ---------------------------------------------------------------------------------------------------------
+
+
+class LeaseTimes(LeaseWatch):
+    """Since when each grant stands: as this process has seen it, or as the file says, whichever is earlier.
+
+    Who writes a grant or a renewal notes the moment in the same transaction. The holder counts from before it asked,
+    so its lease is over before anybody's count that begins with that moment; the argument of LeaseWatch holds.
+    """
+
+    _told: tuple[bytes, Mapping[Identity, float]] = (b"", {})
+
+    def learn(self, key: bytes, since_s: Mapping[Identity, float]) -> None:
+        """The file's word, by this host's monotonic clock; to be told right before saw() of the same lock."""
+        self._told = key, since_s
+
+    def saw(self, key: bytes, state: LockState) -> None:
+        """See LeaseWatch."""
+        super().saw(key, state)
+        told_key, told = self._told
+        seen = self._seen.get(key)
+        if seen is None or told_key != key:
+            return
+        for identity, (since_s, grant) in seen.items():
+            seen[identity] = min(since_s, told.get(identity, since_s)), grant
+
+
+class FileRegister:
+    """A Register (cluster/model/locks/register.py)."""
+
+    def __init__(self, key: bytes, attempts: Attempts, clock: Clock) -> None:
+        self.key = key
+        self._attempts, self._clock = attempts, clock
+
+    async def read(self, timeout_s: float) -> bytes | None:
+        """See Register."""
+        return (await self._cell(timeout_s)).value
+
+    async def change(self, function: Function, timeout_s: float) -> Changed:
+        """See Register."""
+        try:
+            return await self._attempts.write(lambda file: self._changed(file, function), timeout_s)
+        except CommitFailed as error:
+            raise MayBeChanged(error) from error
+        except StorageError as error:
+            raise NotChanged(error) from error
+
+    async def _cell(self, timeout_s: float) -> Cell:
+        try:
+            return await self._attempts.read(lambda file: file.register(self.key), timeout_s)
+        except StorageError as error:
+            raise NotChanged(error) from error
+
+    def _changed(self, file: Writing, function: Function) -> Changed:
+        before = file.register(self.key).value
+        value = function(before, self._clock.wall_ms())
+        if value is None:
+            return Changed(before, False)
+        file.put_register(self.key, Cell(value))
+        return Changed(value, True)
+
+
+class Wanted(msgspec.Struct, frozen=True):
+    """Who wants a lock."""
+
+    token: bytes
+    owner: str
+    is_waiting: bool
+    """Whether it stays in the line until it has the lock."""
+
+
+class LockRegister(FileRegister):
+    """A lock's register, with the notes beside it.
+
+    Where `wanted` says for whom it is asked, a change is made only when that one's turn has come.
+    """
+
+    def __init__(self, key: bytes, attempts: Attempts, clock: Clock, era: str, times: LeaseTimes) -> None:
+        super().__init__(key, attempts, clock)
+        self._era, self._times = era, times
+        self.wanted: Wanted | None = None
+        self.leaving: bytes | None = None
+        """Who waits no longer, once the next change is made."""
+        self.notes = self._noted = Notes(era)
+        """As they were when the register was last read or changed here."""
+
+    def now_ms(self) -> int:
+        """The moment, as notes have it. Rounded up: a lease must never seem older than it is."""
+        return math.ceil(self._clock.monotonic_s() * 1000)
+
+    async def read(self, timeout_s: float) -> bytes | None:
+        """See Register."""
+        cell = await self._cell(timeout_s)
+        self.saw(cell)
+        return cell.value
+
+    def saw(self, cell: Cell) -> None:
+        """The file holds this."""
+        self._learn(decode_notes(cell.beside, self._era, self.now_ms()))
+
+    async def change(self, function: Function, timeout_s: float) -> Changed:
+        """See Register."""
+        changed = await super().change(function, timeout_s)
+        self._learn(self._noted)
+        return changed
+
+    def _learn(self, learned: Notes) -> None:
+        self.notes = learned
+        self._times.learn(self.key, {identity: since_ms / 1000 for identity, since_ms in learned.since().items()})
+
+    def _changed(self, file: Writing, function: Function) -> Changed:
+        cell, now_ms = file.register(self.key), self.now_ms()
+        before = decode_notes(cell.beside, self._era, now_ms)
+        is_turn = self.wanted is None or before.place_of(self.wanted.token) == 0
+        value = function(cell.value, self._clock.wall_ms()) if is_turn else None
+        kept = cell.value if value is None else value
+        after = self._after(before, kept, now_ms)
+        if value is not None or after != before:
+            file.put_register(self.key, Cell(kept, encode_notes(after)))
+        self._noted = after
+        return Changed(kept, value is not None)
+
+    def _after(self, before: Notes, value: bytes | None, now_ms: int) -> Notes:
+        state = state_of(value)
+        after = before.noted(state, now_ms)
+        if self.leaving is not None:
+            after = after.without(self.leaving)
+        wanted = self.wanted
+        if wanted is None:
+            return after
+        if wanted.is_waiting and state.of_token(wanted.token) is None:
+            return after.heard(wanted.token, wanted.owner, now_ms)
+        return after.without(wanted.token)
+
+
+# -- waiting -----------------------------------------------------------------------------------------------------------
+
+
+class Wait:
+    """One wish for a lock, until it is granted, or given up."""
+
+    def __init__(
+        self, lock: Lock, register: LockRegister, watch: LeaseWatch, wish: Wish, wait_s: float, source: random.Random
+    ) -> None:
+        self._lock, self._register, self._watch, self._wish, self._wait_s = lock, register, watch, wish, wait_s
+        self._random = source
+        self._began_s = watch.now_s
+        register.wanted = Wanted(wish.token, wish.owner, wait_s > 0)
+
+    async def granted(self, timeout_s: float) -> Grant:
+        """The grant. Raises LockHeld, RegisterError. timeout_s: for each step."""
+        may_try_at_once = True
+        while True:
+            grant = await self._tried(timeout_s)
+            if grant is not None:
+                return grant
+            if may_try_at_once and self._is_ready():  # over, by what this try has learned of the lease
+                may_try_at_once = False
+                continue
+            if self._left_s() <= 0:
+                raise self._held()
+            await self._until_worth_a_try(timeout_s)
+            may_try_at_once = True
+
+    async def give_up(self, timeout_s: float) -> None:
+        """Leaves the line, and gives back what may have been granted. Raises RegisterError."""
+        self._register.wanted, self._register.leaving = None, self._wish.token
+        await self._lock.release(self._wish.token, timeout_s)
+
+    async def _tried(self, timeout_s: float) -> Grant | None:
+        try:
+            return await self._lock.acquire(self._wish, timeout_s)
+        except NotChanged as error:
+            if isinstance(error.why, FileBusy) and self._left_s() > 0:
+                return None
+            raise
+
+    async def _until_worth_a_try(self, timeout_s: float) -> None:
+        while not self._is_ready() and (left_s := self._left_s()) > 0:
+            await asyncio.sleep(min(self._pause_s(), left_s))
+            try:
+                await self._lock.look(timeout_s)
+            except NotChanged as error:
+                if not isinstance(error.why, FileBusy):
+                    raise
+            if self._register.notes.is_heartbeat_due(self._wish.token, self._register.now_ms()):
+                return
+
+    def _is_ready(self) -> bool:
+        """Whether a try made now would succeed, as far as was seen."""
+        state = self._lock.state
+        if state is None or self._register.notes.place_of(self._wish.token) > 0:
+            return False
+        return acquired(state, self._wish, self._watch.over(self._lock.key), 0) is not None
+
+    def _pause_s(self) -> float:
+        place = self._register.notes.place_of(self._wish.token)
+        growing_s = FIRST_PAUSE_S * (1 + place) + (self._watch.now_s - self._began_s) * PAUSE_GROWTH
+        return min(growing_s, PAUSE_S_MAX if place == 0 else PAUSE_S_MAX_BEHIND) * self._random.uniform(0.5, 1.0)
+
+    def _left_s(self) -> float:
+        return self._began_s + self._wait_s - self._watch.now_s
+
+    def _held(self) -> Exception:
+        state, line = self._lock.state, self._register.notes.line
+        holders = [grant.owner for grant in state.grants] if state is not None else []
+        owner = next(iter(holders), None) or next((one.owner for one in line if one.token != self._wish.token), None)
+        permits = state.permits if state is not None and state.grants else self._wish.permits
+        return lock_held(owner, permits, self._wish.permits, self._watch.next_end_s(self._lock.key) or 0.0)

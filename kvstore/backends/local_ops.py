@@ -1,0 +1,234 @@
+"""What calls mean where no node carries them out: in a file, and on an engine. Pure.
+
+What is asked is checked as a node checks it; what it does to a record is the cluster's own cluster/model/operations.py.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import cache
+from typing import Any, NamedTuple
+
+import msgspec
+from msgspec import UNSET
+from msgspec.structs import replace
+
+from kvstore import values
+from kvstore.api import limits, size_limits, validation
+from kvstore.api.error_mapping import expires_in_s, refusal_of, refusal_of_edit, rfc3339, verb_of
+from kvstore.backends.arguments import bytes_of
+from kvstore.cluster.model import operations as edits
+from kvstore.cluster.model.changes import OLDEST, highest_seen
+from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.model.locks import vote
+from kvstore.cluster.model.locks.state import LockState
+from kvstore.cluster.model.requests import ALWAYS, BadFence, Condition, ConditionKind, Conflict, Fence
+from kvstore.cluster.protocol.messages import KEY_BYTES_MAX
+from kvstore.errors import KIND_OF_CODE, KvstoreError, NotApplied
+from kvstore.storage.ballot import NONE, parse_version, version_text
+from kvstore.storage.record import Record
+
+_NOTHING = Record(OLDEST, OLDEST, False, None)
+"""With a version, which a row needs that only remembers a fence."""
+
+
+# -- what is asked -----------------------------------------------------------------------------------------------------
+
+
+class Planned(NamedTuple):
+    """A comparison or a step, checked."""
+
+    key: bytes
+    edit: edits.Edit
+    place: dict[str, Any]
+    """What a refusal says of where it stands."""
+
+
+def plan(compare: Sequence[values.Compare], steps: Sequence[values.Step]) -> list[Planned]:
+    """The comparisons, then the steps. Raises BadRequest."""
+    planned = [_planned(one, compare=place) for place, one in enumerate(compare)]
+    planned += [_planned(one, operation=place) for place, one in enumerate(steps)]
+    validation.transaction([(key, edit) for key, edit, _ in planned])
+    size_limits.check_sent(size_limits.bytes_sent(edit for _, edit, _ in planned))
+    return planned
+
+
+def alone(operation: values.Operation, level: Level) -> Planned:
+    """One that is no part of a transaction. Raises BadRequest."""
+    return Planned(validation.key(operation.key.encode()), _edit_of(operation, level), {})
+
+
+def _planned(one: values.Compare | values.Step, **place: int) -> Planned:
+    where = {"key": one.key, **place}
+    try:
+        return Planned(validation.key(one.key.encode()), _edit_of(one, Level.STRONG), where)
+    except KvstoreError as refusal:
+        raise _at(where, refusal) from None
+
+
+def _edit_of(one: values.Compare | values.Step, level: Level) -> edits.Edit:
+    if isinstance(one, values.Compare):
+        return edits.Edit(None, condition_of(one.version), None if one.value is None else bytes_of(one.value))
+    fence = fence_of(one.fence, level, "read" if isinstance(one, values.Get) else "written")
+    if isinstance(one, values.Get):
+        return edits.Edit(edits.Get(), fence=fence)
+    ttl_ms = 0 if isinstance(one, values.Delete) or one.ttl is None else validation.ttl_ms(one.ttl * 1000)
+    return edits.Edit(_action_of(one), validation.condition(condition_of(one.if_match), level), None, fence, ttl_ms)
+
+
+def _action_of(step: values.Put | values.Delete | values.Edit) -> edits.Set | edits.Add | edits.Append | edits.Touch:
+    match step:
+        case values.Delete():
+            return edits.Set(None)
+        case values.Touch():
+            return edits.Touch()
+        case values.Incr():
+            return validation.addition(step.by, step.min, step.max)
+    value, content_type = (
+        bytes_of(step.value),
+        validation.content_type(step.content_type or limits.DEFAULT_CONTENT_TYPE),
+    )
+    validation.value_size(len(value), limits.VALUE_BYTES_MAX)
+    if isinstance(step, values.Append):
+        return edits.Append(value, content_type, limits.VALUE_BYTES_MAX)
+    return edits.Set(value, content_type, step.keep_ttl, tells_old=isinstance(step, values.GetSet))
+
+
+def check_size(operations: Sequence[values.Step]) -> None:
+    """Raise TooLarge if the values of a batch have too many bytes together."""
+    size = sum(
+        len(bytes_of(one.value)) for one in operations if isinstance(one, values.Put | values.Append | values.GetSet)
+    )
+    size_limits.check_sent(size)
+
+
+def condition_of(if_match: object) -> Condition:
+    """Of an operation. Raises BadRequest."""
+    if if_match is UNSET:
+        return ALWAYS
+    if if_match is None:
+        return Condition(ConditionKind.IF_ABSENT)
+    if if_match == "*":
+        return Condition(ConditionKind.IF_EXISTS)
+    return Condition(ConditionKind.IF_VERSION, version_of("if_match", str(if_match)))
+
+
+def version_of(name: str, said: str | None) -> int:
+    """NONE where none is said. Raises BadRequest."""
+    try:
+        return NONE if said is None else parse_version(said)
+    except ValueError as fault:
+        raise validation.bad(name, f"{fault}; give the version as it came") from None
+
+
+def fence_of(fence: values.Fence | values.Fencing | None, level: Level, done: str) -> Fence | None:
+    """Of an operation. done: what it would have, read or written. Raises BadRequest."""
+    if not isinstance(fence, values.Fence):
+        return None
+    return validation.fence(fence.lock.encode(), fence.fence, level, done)
+
+
+def bounds(prefix: str, after: str | None) -> tuple[bytes, bytes | None]:
+    """Of a listing. Raises BadRequest."""
+    first = validation.text("prefix", prefix.encode(), KEY_BYTES_MAX, bytes_min=0)
+    return first, validation.text("after", after.encode(), KEY_BYTES_MAX) if after else None
+
+
+def end_of(prefix: bytes) -> bytes | None:
+    """The first key behind all that begin with the prefix; None where that is the end. A prefix is UTF-8: no 0xff."""
+    return prefix[:-1] + bytes([prefix[-1] + 1]) if prefix else None
+
+
+# -- what becomes of it ------------------------------------------------------------------------------------------------
+
+
+class Moment(NamedTuple):
+    """The store as a transaction finds it."""
+
+    record: Callable[[bytes], Record | None]
+    lock: Callable[[str], LockState]
+    version: int
+    """Of what is written."""
+    now_ms: int
+    receipt: values.Receipt
+
+
+def run(planned: Sequence[Planned], moment: Moment) -> tuple[list[Any], dict[bytes, Record]]:
+    """The result of each step and the records to write; or only the refusal, and none."""
+    stored = cache(lambda key: moment.record(key) or _NOTHING)
+    checked = size_limits.check_transaction((one[:2] for one in planned), lambda key: len(stored(key).value or b""))
+    if isinstance(checked, edits.Failed):
+        _, edit, place = planned[checked.place]
+        return [_at(place, refusal_of_edit(edit, checked.why))], {}
+    changed: dict[bytes, Record] = {}
+    results, done = [], verb_of(one.edit for one in planned)
+    for key, edit, place in planned:
+        base = changed.get(key) or stored(key)
+        if edit.fence and (refusal := never_granted(moment.lock(edit.fence.lock), base, edit.fence, done)):
+            return [_at(place, refusal)], {}
+        ran = edits.run([replace(edit, now_ms=moment.now_ms)], base, moment.version)
+        if isinstance(ran, edits.Failed):
+            return [_at(place, refusal_of_edit(edit, ran.why, done))], {}
+        (edited,) = ran.results
+        if ran.record != base:
+            changed[key] = ran.record
+        if edit.action is not None:
+            results.append(_result(key.decode(), edit, edited, moment.now_ms, moment.receipt))
+    return results, changed
+
+
+def never_granted(lock: LockState, base: Record | None, fence: Fence, done: str) -> KvstoreError | None:
+    """Why the fence is none; one that is too low for the key is called so, whether it was granted or made up."""
+    if lock.may_have_granted(fence.number):
+        return None
+    if (seen := highest_seen(base, fence)) > fence.number:
+        version = base.origin if base is not None and base.value is not None else None
+        return refusal_of(Conflict(version, 0, (), fence=seen), done)
+    return refusal_of(BadFence(lock.fence), done)
+
+
+def decision_of(name: str, decision: vote.Decision, is_new: bool) -> values.Decision:
+    """Of a vote, as it is told."""
+    winner, decided_at = decision.winner, rfc3339(decision.decided_ms)
+    return values.Decision(name, winner.candidate, msgspec.json.decode(winner.value), is_new, decided_at)
+
+
+def _result(
+    key: str, edit: edits.Edit, edited: edits.Edited, now_ms: int, receipt: values.Receipt
+) -> values.Value | values.Written | int | None:
+    match edit.action, edited.told:
+        case edits.Add(), Record(value=bytes(total)):
+            return int(total)
+        case _, Record(value=bytes(value)) as found:
+            version, left_s = version_text(found.origin), expires_in_s(found, now_ms)
+            return values.Value(key, value, version, found.content_type, left_s, receipt)
+        case edits.Get() | edits.Set(tells_old=True), _:
+            return None
+        case edits.Touch(), _:
+            return True
+    return values.Written(
+        key, version_text(edited.origin), str(Level.STRONG), receipt.acks or 1, receipt.n or 1, receipt
+    )
+
+
+def _at(place: dict[str, Any], refusal: KvstoreError) -> KvstoreError:
+    refusal.fields = {**refusal.fields, **place}
+    return refusal
+
+
+# -- what is told again under an idempotency key -----------------------------------------------------------------------
+
+
+def packed(result: object) -> object:
+    """A result or a refusal, fit for JSON."""
+    return [result.code, result.detail, result.fields] if isinstance(result, KvstoreError) else result
+
+
+def unpacked(kept: Any) -> object:
+    """The way back."""
+    match kept:
+        case [code, detail, fields]:
+            return KIND_OF_CODE.get(code, NotApplied)(detail, code=code, **fields)
+        case dict():
+            return msgspec.convert(kept, values.Value if "value" in kept else values.Written)
+    return kept

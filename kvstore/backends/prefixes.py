@@ -1,0 +1,53 @@
+"""All keys below a prefix, counted or deleted part by part."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from hashlib import sha256
+
+from msgspec.structs import replace
+
+from kvstore.backends.store import Store, Terms
+from kvstore.errors import KvstoreError, OutcomeUnknown
+
+Progress = Callable[[int], object]
+"""Told how many keys there were so far. It runs on the client's event loop, and must not wait for anything."""
+
+
+async def count(store: Store, prefix: str, terms: Terms, progress: Progress | None) -> int:
+    """How many there are."""
+    total, after = 0, None
+    while True:
+        more, after = await store.count_part(prefix, after, terms)
+        total += more
+        if progress is not None:
+            progress(total)
+        if after is None:
+            return total
+
+
+async def delete(store: Store, prefix: str, terms: Terms, progress: Progress | None) -> int:
+    """How many there were. Raises OutcomeUnknown where it got part of the way."""
+    total, after = 0, None
+    while True:
+        try:
+            more, after = await store.delete_part(prefix, after, _of_part(terms, after))
+        except KvstoreError as error:
+            if not total:
+                raise
+            total += error.fields.get("deleted", 0)
+            detail = f"{total:,} keys are deleted, and others may be left ({error.code}). Delete the prefix again"
+            detail += "." if terms.idempotency_key is None else ", under another idempotency key."
+            raise OutcomeUnknown(detail, deleted=total) from error
+        total += more
+        if progress is not None:
+            progress(total)
+        if after is None:
+            return total
+
+
+def _of_part(terms: Terms, after: str | None) -> Terms:
+    """Each part is a request, and needs an idempotency key of its own: the same one when the call is repeated."""
+    if terms.idempotency_key is None or after is None:
+        return terms
+    return replace(terms, idempotency_key=sha256(f"{terms.idempotency_key}\0{after}".encode()).hexdigest())

@@ -1,0 +1,432 @@
+"""Locks and elections, with `await`: objects over a store's acquire, renew and release.
+
+    async with client.lock("reports", ttl=10) as lock:      # renewed in the background for as long as the body runs
+        await client.put("report", text, fence=lock)        # refused by the store should another hold the lock by now
+
+When the lock is lost the body is cancelled, and leaving it raises LockLost: as asyncio.timeout() does it, so that
+a cancellation from outside is never taken for ours, nor ours for one from outside.
+
+An object stands for one grant at a time, because `fence=lock` and release() cannot tell which grant their caller
+means. It refuses to acquire while another thread or task may still be using the previous grant, even an expired one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import logging
+import math
+import os
+import socket
+import threading
+import time
+from collections.abc import Callable, Coroutine
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Any, Self, TypeVar
+
+from kvstore.backends.store import TEMPORARY_ERRORS, WAIT_S_MAX, Opened, Store
+from kvstore.client.lease_renewer import Clock, LeaseKeeper
+from kvstore.errors import KvstoreError, LockLost
+from kvstore.values import Fence, Leader, Lease
+
+GIVE_BACK_S = 1.0
+"""The timeout for releasing a grant that cannot be used. If the release fails, the lease expires anyway."""
+RETRY_S = 0.2
+"""The pause before a waiter tries again to confirm its grant."""
+
+Function = TypeVar("Function", bound=Callable[..., Any])
+
+log = logging.getLogger("kvstore.client")
+
+
+@dataclass(eq=False)
+class Acquisition:
+    """One call of acquire(), or one `with` block, and the grant that it obtained."""
+
+    caller: threading.Thread | asyncio.Task[Any] | None
+    is_block: bool = False
+    keeper: LeaseKeeper | None = None
+    waiting: asyncio.Timeout | None = None
+    """Set while it waits for the lock. Making this timeout expire ends the wait."""
+    loop: asyncio.AbstractEventLoop | None = None
+    wait_ended: asyncio.Event = field(default_factory=asyncio.Event)
+    pid: int = field(default_factory=os.getpid)
+
+    async def end_wait(self) -> None:
+        """End the wait for the lock, if there is one, and return when the waiting call has cleaned up."""
+        if self.waiting is not None and self.loop is asyncio.get_running_loop():
+            if not self.waiting.expired():
+                self.waiting.reschedule(0)
+            await self.wait_ended.wait()
+
+    def is_used_by_another_than(self, other: Acquisition) -> bool:
+        """Return whether this acquisition belongs to a thread or task that still runs, and is not `other`'s caller."""
+        caller = self.caller
+        if caller is None or caller is other.caller or self.pid != other.pid:
+            return False
+        return caller.is_alive() if isinstance(caller, threading.Thread) else not caller.done()
+
+
+def _coroutine_function(function: Function) -> Function:
+    """Mark a plain function that returns a coroutine, so that introspection and mocks treat it like `async def`."""
+    if hasattr(inspect, "markcoroutinefunction"):
+        inspect.markcoroutinefunction(function)
+    else:  # Python 3.11
+        vars(function)["_is_coroutine"] = vars(asyncio.coroutines)["_is_coroutine"]
+    return function
+
+
+class AsyncHold:
+    """What locks and elections have in common: taking, keeping and giving back a lease. A context manager.
+
+    One object holds one grant at a time. It can be used again after a release, or after the lock was lost.
+    """
+
+    _DEFAULT_WAIT_S = WAIT_S_MAX
+
+    def __init__(
+        self,
+        opened: Opened,
+        name: str,
+        owner: str | None,
+        *,
+        ttl_s: float,
+        wait_s: float | None,
+        permits: int = 1,
+        clock: Clock = time.monotonic,
+    ) -> None:
+        """`wait_s` may be infinite. 0 tries once, and None selects the default of the class."""
+        self.name = name
+        self.owner = default_owner() if owner is None else owner
+        """Who it is, for people who look."""
+        self._opened, self._clock = opened, clock
+        self._ttl_s, self._permits = ttl_s, permits
+        self._wait_s = self._DEFAULT_WAIT_S if wait_s is None else wait_s
+        self._current: Acquisition | None = None
+        """The acquisition that is waiting, holds the lock, or has lost it and was not released yet."""
+        self._block: Acquisition | None = None
+        """The acquisition whose `with` block has not been left yet."""
+        self._releasing: asyncio.Task[None] | None = None
+        """The latest release, until a caller has seen its result."""
+        self._body: asyncio.Task[object] | None = None
+        self._is_cancelling = False
+        self._cancelling_before = 0
+
+    @property
+    def is_held(self) -> bool:
+        """Whether it is surely held now: taken, and its lease not over."""
+        keeper = self._keeper
+        return keeper is not None and keeper.is_held
+
+    @property
+    def fenced(self) -> Fence:
+        """The fence, for writes that only the holder may make. Raises LockLost when it is not held any more."""
+        return Fence(self.name, self._held().lease.fence)
+
+    @property
+    def token(self) -> str:
+        """The secret that proves the holder. Raises LockLost when it is not held any more."""
+        return self._held().lease.token
+
+    def check(self) -> None:
+        """Raises LockLost when it is not held any more."""
+        self._held()
+
+    async def renew(self) -> None:
+        """Begins the lease anew, now. The background does so by itself. Raises LockLost."""
+        await self._held().renew()
+
+    @_coroutine_function
+    def take(self) -> Coroutine[Any, Any, None]:
+        """Acquire the lock. This is what acquire() and campaign() do.
+
+        It is not an `async def`, so that the caller is the task that calls it, even if another task awaits it, as in
+        `asyncio.wait_for(lock.acquire(), 5)`.
+        """
+        try:
+            caller = asyncio.current_task()
+        except RuntimeError:  # no loop runs yet, as in run_until_complete(lock.acquire())
+            caller = None
+        return self._acquire(Acquisition(caller))
+
+    async def until_lost(self, margin_s: float = 0.0) -> None:
+        """Waits until it is held no more, or no renewal came through until so many seconds of the lease are left."""
+        keeper = self._held()
+        while keeper is self._keeper and keeper.is_held and keeper.left_s > margin_s:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(keeper.left_s - margin_s):
+                    await keeper.has_ended.wait()
+                if keeper is self._keeper and keeper.is_held:  # the client was closed, and the lease is running out
+                    await asyncio.sleep(keeper.left_s - margin_s)
+
+    async def give_back(self) -> None:
+        """Release the lock. This is what release() and resign() do. Raises LockLost, and what the store raises.
+
+        If the call is cancelled, the release goes on in the background, and a second call waits for it. In a forked
+        child, the lock stays with the parent.
+        """
+        if self._keeper is None and self._releasing is None:
+            raise RuntimeError(f"{self.name!r} is not held by this object")
+        await self._release()
+
+    async def abandon(self) -> None:
+        """End the wait and the renewals, and let a release finish. The client calls this when it closes."""
+        if self._current is not None:
+            await self._current.end_wait()
+        if (keeper := self._keeper) is not None:
+            keeper.stop()
+            await keeper.stopped()
+        await self._wait_for_release()
+
+    # -- acquiring --------------------------------------------------------------------------------------------------
+
+    async def _acquire(self, acquisition: Acquisition) -> None:
+        self._refuse_if_in_use(acquisition)
+        lost, self._current = self._keeper, acquisition
+        acquisition.loop = asyncio.get_running_loop()
+        try:
+            async with asyncio.timeout(None) as acquisition.waiting:
+                if lost is not None:
+                    lost.stop()
+                store = await self._opened()
+                await self._wait_for_release()
+                if lost is not None and not lost.is_refused and not lost.is_inherited:
+                    await self._discard(store, lost.lease)  # the store may count the old lease for longer than we did
+                acquisition.keeper = await self._wait_for_grant(store)
+        except BaseException as error:
+            if self._current is acquisition:
+                self._current = None
+            if isinstance(error, TimeoutError) and acquisition.waiting is not None and acquisition.waiting.expired():
+                raise RuntimeError(f"this client is closed, which ended the wait for {self.name!r}") from None
+            raise
+        finally:
+            acquisition.waiting = None
+            acquisition.wait_ended.set()
+        if acquisition.is_block:
+            self._block = acquisition
+        acquisition.keeper.start()
+
+    def _refuse_if_in_use(self, new: Acquisition) -> None:
+        current, block = self._current, self._block
+        if self.is_held:
+            problem = "is held by this object already"
+        elif current is not None and current.waiting is not None and current.pid == new.pid:
+            problem = "is being acquired through this object already"
+        elif block is not None and block.pid == new.pid and (new.is_block or block.caller is not new.caller):
+            problem = "is in use by a `with` block of this object that has not ended"
+        elif current is not None and current.is_used_by_another_than(new):
+            problem = "was lost by another thread or task, which has not released this object yet"
+        else:
+            return
+        raise RuntimeError(f"{self.name!r} {problem}; create a separate object for each thread or task that needs it")
+
+    async def _wait_for_grant(self, store: Store) -> LeaseKeeper:
+        """Wait until the lock is granted with most of its lease ahead."""
+        end_s, wait_s = self._clock() + self._wait_s, self._wait_s
+        while True:
+            sent_s = self._clock()
+            lease = await store.acquire(
+                self.name, owner=self.owner, ttl_s=self._ttl_s, wait_s=wait_s, permits=self._permits, timeout_s=None
+            )
+            keeper = LeaseKeeper(store, lease, sent_s, self._lost, self._clock)
+            if keeper.due_in_s > 0:
+                return keeper
+            try:
+                return await self._confirm(store, lease, end_s)
+            except LockLost:  # the grant expired before we could use it, for example while this process was paused
+                if (wait_s := end_s - self._clock()) <= 0:
+                    raise
+            except BaseException:
+                await self._in_background(self._discard(store, lease))
+                raise
+
+    async def _confirm(self, store: Store, lease: Lease, end_s: float) -> LeaseKeeper:
+        """Renew a grant that came after a wait, because nobody knows how much of its lease is left."""
+        while True:
+            keeper = LeaseKeeper(store, lease, self._clock(), self._lost, self._clock)
+            try:
+                await store.renew(self.name, lease.token, timeout_s=min(lease.ttl, store.timeout_s))
+            except TEMPORARY_ERRORS:
+                if self._clock() + RETRY_S >= end_s:
+                    raise
+                await asyncio.sleep(RETRY_S)
+                continue
+            if keeper.is_held:
+                return keeper
+            if self._clock() >= end_s:
+                raise keeper.lost()
+
+    async def _undo(self, acquisition: Acquisition) -> None:
+        """Leave nothing of an acquisition whose thread was interrupted. Other acquisitions are not affected."""
+        await acquisition.end_wait()
+        if self._block is acquisition:
+            await self._exit_block(acquisition)
+        elif self._current is acquisition:
+            await self._release()
+
+    # -- releasing --------------------------------------------------------------------------------------------------
+
+    async def _release(self) -> None:
+        """Release the current grant, or wait for the release that an earlier, cancelled call began."""
+        if (keeper := self._keeper) is not None:
+            self._current = None
+            keeper.stop()
+            await self._in_background(self._send_release(keeper))
+        elif self._releasing is not None:
+            await self._result_of(self._releasing)
+
+    async def _send_release(self, keeper: LeaseKeeper) -> None:
+        await keeper.stopped()
+        if keeper.is_inherited:
+            return
+        if not keeper.is_held:
+            raise keeper.lost()
+        store = await self._opened()
+        await store.release(self.name, keeper.lease.token, timeout_s=min(keeper.left_s, store.timeout_s))
+
+    async def _discard(self, store: Store, lease: Lease) -> None:
+        """Try to release a grant that nobody uses."""
+        try:
+            await store.release(self.name, lease.token, timeout_s=GIVE_BACK_S)
+        except KvstoreError as error:
+            log.info("an unused grant of the lock %r was not released, and ends with its lease: %s", self.name, error)
+
+    async def _in_background(self, release: Coroutine[Any, Any, None]) -> None:
+        """Run a release in a task of its own, so that cancelling the caller does not cancel it."""
+        task = self._releasing = asyncio.get_running_loop().create_task(release, name=f"release of {self.name}")
+        task.add_done_callback(lambda done: done.cancelled() or done.exception())  # nobody may be left to see it
+        await self._result_of(task)
+
+    async def _result_of(self, task: asyncio.Task[None]) -> None:
+        if task.get_loop() is asyncio.get_running_loop():
+            await asyncio.wait([task])
+        if self._releasing is task:
+            self._releasing = None
+        if task.done() and not task.cancelled():
+            task.result()
+
+    async def _wait_for_release(self) -> None:
+        if self._releasing is not None:
+            with suppress(KvstoreError, RuntimeError):
+                await self._result_of(self._releasing)
+
+    @property
+    def _keeper(self) -> LeaseKeeper | None:
+        current = self._current
+        return None if current is None else current.keeper
+
+    def _held(self) -> LeaseKeeper:
+        keeper = self._keeper
+        if keeper is None:
+            raise LockLost(f"The lock {self.name!r} is not held by this object: it was not taken, or given back.")
+        if not keeper.is_held:
+            raise keeper.lost()
+        return keeper
+
+    # -- as a context manager ---------------------------------------------------------------------------------------
+
+    async def __aenter__(self) -> Self:
+        body = asyncio.current_task()
+        assert body is not None
+        await self._acquire(Acquisition(body, is_block=True))
+        self._body, self._cancelling_before = body, body.cancelling()
+        return self
+
+    async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        body, self._body = self._body, None
+        is_ours = self._uncancelled(body, error) if self._is_cancelling and body is not None else False
+        try:
+            await self._exit_block(self._block)
+        except LockLost as lost:
+            if error is None or is_ours:
+                raise lost from error
+            error.add_note(f"Meanwhile: {lost.detail}")
+
+    async def leave(self) -> None:
+        """Gives it back at the end of a body, if that did not. Raises LockLost if it was lost; other failures pass."""
+        if self._keeper is None:
+            return
+        try:
+            await self.give_back()
+        except TEMPORARY_ERRORS as error:
+            log.warning("the lock %r was not given back and frees itself within its lease: %s", self.name, error)
+
+    async def _exit_block(self, block: Acquisition | None) -> None:
+        """End a `with` block. A block that has ended already leaves a later grant alone."""
+        if block is self._block:
+            self._block = None
+            await self.leave()
+
+    def _lost(self) -> None:
+        """Ends the body of an `async with`."""
+        if self._body is not None and not self._is_cancelling:
+            self._is_cancelling = True
+            self._body.cancel(f"the lock {self.name!r} is lost")
+
+    def _uncancelled(self, body: asyncio.Task[object], error: BaseException | None) -> bool:
+        """Takes our cancellation back. Whether the error is ours alone, and not somebody's who cancels as well."""
+        self._is_cancelling = False
+        is_ours_alone = body.uncancel() <= self._cancelling_before
+        return is_ours_alone and isinstance(error, asyncio.CancelledError)
+
+
+class AsyncLock(AsyncHold):
+    """A lock that several may want and one holds, or as many as it has permits."""
+
+    @property
+    def fence(self) -> int:
+        """The number of this grant; it grows with each. Raises LockLost when it is not held any more."""
+        return self.fenced.fence
+
+    @_coroutine_function
+    def acquire(self) -> Coroutine[Any, Any, None]:
+        """Takes it and renews it in the background until release(). Raises LockHeld when the wait is over.
+
+        Without `async with` nothing is cancelled when it is lost: ask is_held or check().
+        """
+        return self.take()
+
+    async def release(self) -> None:
+        """Gives it back. Raises LockLost if it was lost."""
+        await self.give_back()
+
+
+class AsyncElection(AsyncHold):
+    """Who leads: the lock of the same name, seen as leadership. Its fence is the term."""
+
+    _DEFAULT_WAIT_S = math.inf
+
+    @property
+    def candidate(self) -> str:
+        """Who stands."""
+        return self.owner
+
+    @property
+    def term(self) -> int:
+        """The number of this leadership; it grows with each. Raises LockLost when it is over."""
+        return self.fenced.fence
+
+    @property
+    def is_leader(self) -> bool:
+        """Whether this one surely leads now."""
+        return self.is_held
+
+    @_coroutine_function
+    def campaign(self) -> Coroutine[Any, Any, None]:
+        """Wait to become the leader, and lead until resign(). Raises LockHeld if a limited wait ends first."""
+        return self.take()
+
+    async def resign(self) -> None:
+        """Leads no more. Raises LockLost if that was so already."""
+        await self.give_back()
+
+    async def leader(self) -> Leader | None:
+        """Who leads, whoever it is; None while nobody does."""
+        info = await (await self._opened()).lock_info(self.name, timeout_s=None)
+        return None if info is None else Leader(info.name, info.holder, info.fence)
+
+
+def default_owner() -> str:
+    """This process on this machine."""
+    return f"{socket.gethostname()[:200]}:{os.getpid()}"

@@ -1,0 +1,403 @@
+"""Client: the methods of AsyncClient without `await`, for any number of threads; locks and elections likewise.
+
+    with client.lock("reports", ttl=10) as lock:        # renewed in the background for as long as the body runs
+        client.put("report", text, fence=lock)          # refused by the store should another hold the lock by now
+
+A thread can't be made to stop. So a lock that is lost is told wherever the body asks (check(), fence, a write that is
+fenced by it), and in any case when the body is left: all of them raise LockLost.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+import weakref
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Coroutine, Iterator
+from functools import partial, wraps
+from typing import Any, Concatenate, ParamSpec, Self, TypeVar, cast
+
+from msgspec import UNSET
+
+from kvstore.backends.store import CALLER, DirectReads, Store
+from kvstore.backends.unpatched import is_patched
+from kvstore.client.async_client import AsyncClient, Pages
+from kvstore.client.background_loop import BackgroundLoop
+from kvstore.client.calling_thread import CallingThread
+from kvstore.client.keys import AsyncKeys, AsyncSession
+from kvstore.client.locks import Acquisition, AsyncElection, AsyncHold, AsyncLock
+from kvstore.client.update import UPDATE_S, Change, Tries, as_one_of_several
+from kvstore.client.watch import Watch
+from kvstore.errors import KvstoreError, LockLost, VersionMismatch
+from kvstore.values import Consistency, Entry, Fence, Fencing, Leader, Value, Written
+
+Given = ParamSpec("Given")
+Result = TypeVar("Result")
+
+OnLoop = Callable[[Callable[[], Coroutine[Any, Any, Any]]], Any]
+"""Carries work out on the client's own loop."""
+
+
+class Hold:
+    """What locks and elections have in common: taking, keeping and giving back a lease. A context manager.
+
+    One object holds one grant at a time. It can be used again after a release, or after the lock was lost.
+    """
+
+    def __init__(self, run: OnLoop, hold: AsyncHold) -> None:
+        self._run, self._hold = run, hold
+        self.name = hold.name
+
+    @property
+    def is_held(self) -> bool:
+        """Whether it is surely held now: taken, and its lease not over."""
+        return self._hold.is_held
+
+    @property
+    def fenced(self) -> Fence:
+        """The fence, for writes that only the holder may make. Raises LockLost when it is not held any more."""
+        return self._hold.fenced
+
+    @property
+    def token(self) -> str:
+        """The secret that proves the holder. Raises LockLost when it is not held any more."""
+        return self._hold.token
+
+    def check(self) -> None:
+        """Raises LockLost when it is not held any more."""
+        self._hold.check()
+
+    def renew(self) -> None:
+        """Begins the lease anew, now. The background does so by itself. Raises LockLost."""
+        self._run(self._hold.renew)
+
+    def _take(self, *, is_block: bool = False) -> None:
+        acquisition = Acquisition(threading.current_thread(), is_block)
+        self._run_or_undo(partial(self._hold._acquire, acquisition), acquisition)
+
+    def _release(self) -> None:
+        current = self._hold._current
+        is_granted = current is not None and current.keeper is not None
+        self._run_or_undo(self._hold.give_back, current if is_granted else None)
+
+    def _run_or_undo(self, work: Callable[[], Coroutine[Any, Any, None]], acquisition: Acquisition | None) -> None:
+        """Run the work. If this thread is interrupted, by Ctrl-C for example, release what the acquisition holds."""
+        try:
+            self._run(work)
+        except (KvstoreError, RuntimeError):
+            raise
+        except BaseException:
+            if acquisition is not None:
+                with contextlib.suppress(KvstoreError, RuntimeError):
+                    self._run(partial(self._hold._undo, acquisition))
+            raise
+
+    def __enter__(self) -> Self:
+        self._take(is_block=True)
+        return self
+
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        block = self._hold._block
+        try:
+            self._run_or_undo(partial(self._hold._exit_block, block), block)
+        except LockLost as lost:
+            if error is None:
+                raise
+            error.add_note(f"Meanwhile: {lost.detail}")
+
+
+class Lock(Hold):
+    """A lock that several may want and one holds, or as many as it has permits."""
+
+    def __init__(self, run: OnLoop, lock: AsyncLock) -> None:
+        super().__init__(run, lock)
+        self.owner = lock.owner
+        """Who it is, for people who look."""
+
+    @property
+    def fence(self) -> int:
+        """The number of this grant; it grows with each. Raises LockLost when it is not held any more."""
+        return self.fenced.fence
+
+    def acquire(self) -> None:
+        """Takes it and renews it in the background until release(). Raises LockHeld when the wait is over."""
+        self._take()
+
+    def release(self) -> None:
+        """Gives it back. Raises LockLost if it was lost."""
+        self._release()
+
+
+class Election(Hold):
+    """Who leads: the lock of the same name, seen as leadership. Its fence is the term."""
+
+    def __init__(self, run: OnLoop, election: AsyncElection) -> None:
+        super().__init__(run, election)
+        self.candidate = election.candidate
+        """Who stands."""
+        self._election = election
+
+    @property
+    def term(self) -> int:
+        """The number of this leadership; it grows with each. Raises LockLost when it is over."""
+        return self.fenced.fence
+
+    @property
+    def is_leader(self) -> bool:
+        """Whether this one surely leads now."""
+        return self.is_held
+
+    def campaign(self) -> None:
+        """Wait to become the leader, and lead until resign(). Raises LockHeld if a limited wait ends first."""
+        self._take()
+
+    def resign(self) -> None:
+        """Leads no more. Raises LockLost if that was so already."""
+        self._release()
+
+    def leader(self) -> Leader | None:
+        """Who leads, whoever it is; None while nobody does."""
+        found: Leader | None = self._run(self._election.leader)
+        return found
+
+
+def _without_await(
+    method: Callable[Concatenate[Any, Given], Coroutine[Any, Any, Result]],
+) -> Callable[Concatenate[Keys, Given], Result]:
+    """The same method, with the same arguments, for who waits for its result."""
+
+    @wraps(method)
+    def call(client: Keys, /, *args: Given.args, **named: Given.kwargs) -> Result:
+        return client._run(lambda: method(client._async, *args, **named))
+
+    return call
+
+
+def _key_call(
+    method: Callable[Concatenate[AsyncKeys, Given], Coroutine[Any, Any, Result]],
+) -> Callable[Concatenate[Keys, Given], Result]:
+    """Return the synchronous form of a method of AsyncKeys, which may run on the calling thread."""
+
+    @wraps(method)
+    def call(client: Keys, /, *args: Given.args, **named: Given.kwargs) -> Result:
+        return client._run_key_call(lambda keys: method(keys, *args, **named))
+
+    return call
+
+
+def _direct_first(
+    get: Callable[Concatenate[Keys, Given], Value | None],
+) -> Callable[Concatenate[Client, Given], Value | None]:
+    """Return a get that first tries to read in the calling thread, if the store and the arguments allow that."""
+    options = {"consistency", "timeout"}
+
+    @wraps(get)
+    def call(client: Client, /, *args: Given.args, **named: Given.kwargs) -> Value | None:
+        store = client._direct
+        if store is not None and len(args) == 1 and type(key := args[0]) is str and not client._is_async:
+            if is_patched():  # A direct read never lets other greenlets run.
+                return get(client, *args, **named)
+            given: dict[str, Any] = named
+            terms = client._async._terms(given.get("consistency"), given.get("timeout")) if given else client._plain
+            if (not given or given.keys() <= options) and (found := store.read_direct(key, terms)) is not UNSET:
+                return found
+        return get(client, *args, **named)
+
+    return call
+
+
+def _one_by_one(
+    pages: Callable[Concatenate[AsyncClient, Given], Pages],
+) -> Callable[Concatenate[Client, Given], Iterator[Entry]]:
+    """The same listing, entry by entry."""
+
+    @wraps(pages)
+    def entries(client: Client, /, *args: Given.args, **named: Given.kwargs) -> Iterator[Entry]:
+        found = pages(client._async, *args, **named)
+        while not found.is_over:
+            yield from client._run(found.next_page)
+
+    return entries
+
+
+class Keys(ABC):
+    """The calls for single keys and transactions, which AsyncKeys describes."""
+
+    _async: AsyncKeys
+
+    get = _key_call(AsyncKeys.get)
+    put = _key_call(AsyncKeys.put)
+    delete = _key_call(AsyncKeys.delete)
+    exists = _key_call(AsyncKeys.exists)
+    incr = _key_call(AsyncKeys.incr)
+    append = _key_call(AsyncKeys.append)
+    touch = _key_call(AsyncKeys.touch)
+    getset = _key_call(AsyncKeys.getset)
+    txn = _key_call(AsyncKeys.txn)
+    compare_and_set = _key_call(AsyncKeys.compare_and_set)
+
+    def update(
+        self,
+        key: str,
+        function: Change,
+        *,
+        fence: Fence | Fencing | None = None,
+        ttl: float | None = None,
+        keep_ttl: bool = False,
+        content_type: str | None = None,
+        keep_content_type: bool = False,
+        timeout: float = UPDATE_S,
+    ) -> Written | None:
+        """See AsyncKeys. The function runs in the caller's thread."""
+        tries = Tries(timeout)
+        while True:
+            found = self.get(key, consistency="strong")
+            if (value := function(found)) is None:
+                return None
+            try:
+                with as_one_of_several():
+                    return self.put(
+                        key,
+                        value,
+                        if_match=found,
+                        fence=fence,
+                        ttl=ttl,
+                        keep_ttl=keep_ttl,
+                        content_type=found.content_type if keep_content_type and found is not None else content_type,
+                        consistency="strong",
+                    )
+            except VersionMismatch as error:
+                tries.lost(error)
+
+    def _run_key_call(self, work: Callable[[AsyncKeys], Coroutine[Any, Any, Result]]) -> Result:
+        """Run a call on the client's event loop. A session always does, because its versions are not thread-safe."""
+        return self._run(lambda: work(self._async))
+
+    @abstractmethod
+    def _run(self, work: Callable[[], Coroutine[Any, Any, Result]]) -> Result:
+        """Carries work out on the client's own loop."""
+
+
+class Session(Keys):
+    """Calls whose reads never show less than they have written or seen. It lasts as long as its client."""
+
+    def __init__(self, client: Client, session: AsyncSession) -> None:
+        self._client = client
+        self._async: AsyncSession = session
+
+    @property
+    def header(self) -> str:
+        """The session as it stands, for a cookie, for session() of any client, or for the header KV-Session."""
+        return self._async.header
+
+    def _run(self, work: Callable[[], Coroutine[Any, Any, Result]]) -> Result:
+        return self._client._run(work)
+
+
+class Client(Keys):
+    """A client of a cluster or a file. Usable at once, by any thread; `with` closes it.
+
+    Entered with `async with` it gives an AsyncClient instead, whose methods are to be awaited. Otherwise its work is
+    done by a thread with an event loop, which all such clients of a process share. It may be made, and used, before the
+    process forks: the child's connections are its own. Each method is that of AsyncClient, which describes it.
+    """
+
+    def __init__(self, store: Store, *, consistency: Consistency | None = None) -> None:
+        """consistency: of calls that name none; None is the cluster's default."""
+        self._async: AsyncClient = AsyncClient(store, consistency=consistency)
+        self._background = BackgroundLoop(self._async.close)
+        self._calling_thread = CallingThread(self._async, self._background, store, consistency)
+        self._is_async = False
+        self._direct = cast(DirectReads, store) if hasattr(store, "read_direct") else None
+        self._plain = self._async._terms(None, None)
+        """The terms of a call that has no options."""
+        weakref.finalize(self, self._background.leave).atexit = False
+        self._made_of = partial(Client, consistency=consistency), (store,)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Pickles as a client like this one, for a process that is given it."""
+        return self._made_of
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    async def __aenter__(self) -> AsyncClient:
+        if self._background.is_started or self._is_async:
+            raise RuntimeError("this client is in use; make another for `async with`")
+        self._is_async = True
+        return await self._async.__aenter__()
+
+    async def __aexit__(self, *_: object) -> None:
+        await self._async.close()
+
+    def close(self) -> None:
+        """Closes it, for good. Locks that are held are renewed no longer, and free themselves with their leases."""
+        self._background.close()
+
+    # -- keys and values -------------------------------------------------------------------------------------------
+
+    def session(self, header: str | None = None, *, consistency: Consistency | None = None) -> Session:
+        """The calls for keys, whose reads at any level never show less than they have written or seen."""
+        return Session(self, self._async.session(header, consistency=consistency))
+
+    get = _direct_first(Keys.get)
+    count = _without_await(AsyncClient.count)
+    delete_prefix = _without_await(AsyncClient.delete_prefix)
+    batch = _without_await(AsyncClient.batch)
+
+    list = _one_by_one(AsyncClient.pages)
+
+    def watch(
+        self,
+        prefix: str = "",
+        *,
+        values: bool = False,
+        initial: bool = False,
+        after: str | None = None,
+        max_outage: float | None = None,
+    ) -> Watch:
+        """See AsyncClient. All that is written once this has returned is seen."""
+        watch = self._async.watch(prefix, values=values, initial=initial, after=after, max_outage=max_outage)
+        return Watch(self._run, watch)
+
+    # -- locks, votes, elections -----------------------------------------------------------------------------------
+
+    def lock(
+        self, name: str, *, ttl: float = 10.0, wait: float | None = None, owner: str | None = None, permits: int = 1
+    ) -> Lock:
+        """A lock, for `with` or acquire() and release(). Nothing is sent yet."""
+        return Lock(self._run, self._async.lock(name, ttl=ttl, wait=wait, owner=owner, permits=permits))
+
+    locks = _without_await(AsyncClient.locks)
+    lock_info = _without_await(AsyncClient.lock_info)
+    vote = _without_await(AsyncClient.vote)
+    vote_result = _without_await(AsyncClient.vote_result)
+
+    def election(
+        self, name: str, *, candidate: str | None = None, ttl: float = 10.0, wait: float | None = None
+    ) -> Election:
+        """An election, for `with` (leads while the body runs) or campaign() and resign(). Nothing is sent yet."""
+        return Election(self._run, self._async.election(name, candidate=candidate, ttl=ttl, wait=wait))
+
+    # ---------------------------------------------------------------------------------------------------------------
+
+    def _run_key_call(self, work: Callable[[AsyncKeys], Coroutine[Any, Any, Result]]) -> Result:
+        result: Result = self._as_caller(self._calling_thread.run, work)
+        return result
+
+    def _run(self, work: Callable[[], Coroutine[Any, Any, Result]]) -> Result:
+        result: Result = self._as_caller(self._background.run, work)
+        return result
+
+    def _as_caller(self, run: Callable[[Any], Any], work: object) -> Any:
+        """Return `run(work)`, with the current thread recorded as the caller."""
+        if self._is_async:
+            raise RuntimeError("this client was entered with `async with`; await the methods of what that gave")
+        before = CALLER.set(threading.current_thread())
+        try:
+            return run(work)
+        finally:
+            CALLER.reset(before)

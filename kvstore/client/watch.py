@@ -1,0 +1,299 @@
+"""Watches: a store's events without repeats or steps back, and made whole by a listing where it has missed some.
+
+For that a watch remembers the version of each key below its prefix.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+from collections import OrderedDict, deque
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, Generator, Iterable
+from contextlib import aclosing, suppress
+from typing import Any, Self
+
+from kvstore.api.limits import LIST_LIMIT_MAX
+from kvstore.backends.events import Event, News
+from kvstore.backends.store import Opened, Store, Terms
+from kvstore.client.outage import Outage
+from kvstore.errors import NoNodeReachable, OutcomeUnknown, ReadFailed, Unavailable
+from kvstore.values import Entry, Page
+
+GONE_MAX = 100_000
+"""Deleted keys that are remembered: more than a node's log has, so none of their values can still be on its way."""
+NO_ID = "0"
+"""Of what a listing has found: who goes on from there is told to read anew."""
+RETRY_S = 0.2
+log = logging.getLogger("kvstore.client")
+
+
+class _View:
+    """What is known of a prefix, and how more is learned."""
+
+    def __init__(self, opened: Opened, prefix: str, values: bool, outage: Outage) -> None:
+        self._opened, self._prefix, self._values, self._outage = opened, prefix, values, outage
+        self._there: dict[str, str] = {}
+        self._gone: OrderedDict[str, str] = OrderedDict()
+        self._untold: dict[str, str] = {}
+        """Versions, by key. Untold: there when it resumed, and maybe news to who watches."""
+        self._was_reset = False
+
+    async def news(self, after: str | None, initial: bool) -> AsyncGenerator[News]:
+        """Yield empty news once the watch has begun. All later news has events or is a reset."""
+        store = await self._opened()
+        try:
+            async with aclosing(store.changes(self._prefix, after, with_values=self._values)) as changes:
+                told = await anext(changes)
+                if not initial:
+                    async for entries in self._pages(store, with_values=False, is_patient=False):
+                        (self._untold if after else self._there).update((one.key, one.version) for one in entries)
+                yield News(())
+                while True:
+                    events = [] if initial else await self._new(store, told.events)
+                    if told.is_reset:
+                        self._was_reset = True
+                        log.warning("the watch of %r may have missed changes, and reads the prefix again", self._prefix)
+                    if events or told.is_reset:
+                        yield News(events, told.is_reset)
+                    if initial or told.is_reset:
+                        async for events in self._read_anew(store, reports_all=told.reuses_versions):
+                            if events:
+                                yield News(events)
+                    told, initial = await self._next(changes), False
+        finally:
+            self._outage.cancel_warning()
+
+    async def _next(self, changes: AsyncIterator[News]) -> News:
+        """Wait for the store's next news, through any outage that stays within the limit."""
+        while (news := await self._outage.within_limit(anext(changes))).error is not None:
+            self._outage.failed(news.error)
+        self._outage.succeeded()
+        return news
+
+    async def _new(self, store: Store, events: Iterable[Event]) -> list[Event]:
+        """Drop the events that repeat or precede what is known of their key, and remember the others."""
+        new = []
+        for event in events:
+            key, is_gone = event.key, event.kind != "put"
+            known = (self._gone[key], True) if key in self._gone else (self._there.get(key, ""), False)
+            # After a reset, the deletion that is remembered may belong to a history that the store has lost.
+            may_be_back = self._was_reset and key in self._gone and not is_gone
+            if (event.version, is_gone) > known or (may_be_back and await self._is_stored(store, event)):
+                new.append(self._remember(event))
+        return new
+
+    async def _is_stored(self, store: Store, event: Event) -> bool:
+        page = await self._page_with_retries(store, event.key, None, 1, with_values=False)
+        return any((entry.key, entry.version) == (event.key, event.version) for entry in page.entries)
+
+    def _remember(self, event: Event) -> Event:
+        for versions in (self._there, self._gone, self._untold):
+            versions.pop(event.key, None)
+        (self._there if event.kind == "put" else self._gone)[event.key] = event.version
+        if len(self._gone) > GONE_MAX:
+            self._gone.popitem(last=False)
+        return event
+
+    async def _read_anew(self, store: Store, *, reports_all: bool) -> AsyncIterator[list[Event]]:
+        """Yield the differences between a strong listing and what is known.
+
+        The listing also wins where its version is lower. That happens only if the store went back in time.
+        """
+        missing = self._untold | self._there
+        async for entries in self._pages(store, with_values=self._values, is_patient=True):
+            for entry in entries:
+                missing.pop(entry.key, None)
+            changed = [entry for entry in entries if reports_all or entry.version != self._there.get(entry.key)]
+            yield [self._remember(Event(entry.key, "put", entry.version, entry.value, NO_ID)) for entry in changed]
+        yield [self._remember(Event(key, "delete", version, None, NO_ID)) for key, version in missing.items()]
+        if reports_all:
+            self._gone.clear()
+
+    async def _pages(self, store: Store, *, with_values: bool, is_patient: bool) -> AsyncIterator[tuple[Entry, ...]]:
+        after, read = None, self._page_with_retries if is_patient else _page
+        while True:
+            page = await read(store, self._prefix, after, LIST_LIMIT_MAX, with_values=with_values)
+            yield page.entries
+            if (after := page.next) is None:
+                return
+
+    async def _page_with_retries(
+        self, store: Store, prefix: str, after: str | None, limit: int, *, with_values: bool
+    ) -> Page:
+        async def attempt() -> Page | None:
+            try:
+                return await _page(store, prefix, after, limit, with_values=with_values)
+            except (Unavailable, NoNodeReachable, ReadFailed) as error:
+                self._outage.failed(error)
+                await asyncio.sleep(RETRY_S)
+                return None
+
+        while (page := await self._outage.within_limit(attempt())) is None:
+            pass
+        self._outage.succeeded()
+        return page
+
+
+async def _page(store: Store, prefix: str, after: str | None, limit: int, *, with_values: bool) -> Page:
+    return await store.page(prefix, after, limit, Terms("strong"), with_values=with_values)
+
+
+class AsyncWatch:
+    """Events, for `async for`. It begins when it is awaited, entered or first asked; a wait may be cancelled.
+
+    A background task reads one batch of events ahead, so an outage is noticed even while nobody waits for an event.
+    """
+
+    def __init__(
+        self,
+        opened: Opened,
+        prefix: str,
+        *,
+        values: bool,
+        initial: bool,
+        after: str | None,
+        max_outage: float | None = None,
+    ) -> None:
+        self._outage = Outage(prefix, max_outage)
+        self._news = _View(opened, prefix, values, self._outage).news(after, initial)
+        self._coming: asyncio.Future[News] | None = None
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._pid = os.getpid()
+        self.ready: deque[Event] = deque()
+        """Those that have come, and were not taken yet."""
+        self.resets = 0
+        """How often the prefix was read anew."""
+        self._has_begun = self.is_closed = False
+
+    @property
+    def is_connected(self) -> bool:
+        """Whether the watch receives changes now. It is False during an outage, and once the watch has ended."""
+        coming = self._coming
+        has_failed = coming is not None and coming.done() and _has_failed(coming)
+        return self._has_begun and not self.is_closed and not has_failed and self._outage.duration_s is None
+
+    @property
+    def disconnected_for(self) -> float:
+        """The seconds since the current outage was noticed, or 0 if there is none."""
+        return self._outage.duration_s or 0.0
+
+    async def begin(self) -> Self:
+        """All that is written from now on is seen. Raises KvstoreError."""
+        if not self._has_begun and not self.is_closed:
+            await self._fetch()
+        return self
+
+    async def next(self, timeout: float | None = None) -> Event | None:
+        """None where none comes within so many seconds, or it is closed. Raises KvstoreError, which closes it."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout):
+                while not self.ready and not self.is_closed:
+                    await self._fetch()
+        return self.ready.popleft() if self.ready else None
+
+    async def _fetch(self) -> None:
+        self._loop = asyncio.get_running_loop()
+        coming = self._coming or self._read_ahead()
+        if not coming.done():  # a wait would let a timeout of 0 expire, although events are there
+            await asyncio.wait([coming])
+        if coming is self._coming and not self.is_closed:
+            self._coming, self._has_begun = None, True
+            self.is_closed = _has_failed(coming)
+            self.ready += coming.result().events
+            self.resets += coming.result().is_reset
+            self._read_ahead()
+
+    def _read_ahead(self) -> asyncio.Future[News]:
+        self._coming = asyncio.ensure_future(anext(self._news))
+        self._coming.add_done_callback(_has_failed)  # keeps asyncio from logging an error that nobody has asked for
+        return self._coming
+
+    def __del__(self) -> None:
+        """Stop the background task of a watch that was dropped without close()."""
+        if (coming := self._coming) is not None and not coming.done() and self._pid == os.getpid():
+            with suppress(RuntimeError):  # the event loop is closed
+                coming.get_loop().call_soon_threadsafe(coming.cancel)
+
+    async def close(self) -> None:
+        """Ends it, and the loop of who waits for its events."""
+        if self.is_closed:
+            return
+        self.is_closed = True
+        self.ready.clear()
+        if self._loop is not asyncio.get_running_loop():  # it has not begun, or is a parent process's
+            return
+        if self._coming is not None and self._coming.cancel():
+            await asyncio.wait([self._coming])
+        await self._news.aclose()
+
+    def __await__(self) -> Generator[Any, None, Self]:
+        return self.begin().__await__()
+
+    async def __aenter__(self) -> Self:
+        return await self.begin()
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> Event:
+        if (event := await self.next()) is None:
+            raise StopAsyncIteration
+        return event
+
+
+def _has_failed(task: asyncio.Future[News]) -> bool:
+    return task.cancelled() or task.exception() is not None
+
+
+class Watch:
+    """The same without `await`. It has begun when it is made, and any thread may close it."""
+
+    def __init__(self, run: Callable[[Callable[[], Coroutine[Any, Any, Any]]], Any], watch: AsyncWatch) -> None:
+        self._run, self._watch = run, watch
+        run(watch.begin)
+
+    @property
+    def resets(self) -> int:
+        """How often the prefix was read anew."""
+        return self._watch.resets
+
+    @property
+    def is_connected(self) -> bool:
+        """Whether the watch receives changes now. It is False during an outage, and once the watch has ended."""
+        return self._watch.is_connected
+
+    @property
+    def disconnected_for(self) -> float:
+        """The seconds since the current outage was noticed, or 0 if there is none."""
+        return self._watch.disconnected_for
+
+    def next(self, timeout: float | None = None) -> Event | None:
+        """None where none comes within so many seconds, or it is closed. Raises KvstoreError, which closes it."""
+        with suppress(IndexError):
+            return self._watch.ready.popleft()
+        with suppress(OutcomeUnknown):  # the client was closed meanwhile
+            return None if self._watch.is_closed else self._run(lambda: self._watch.next(timeout))
+        return None
+
+    def close(self) -> None:
+        """Ends it, and the loop of who waits for its events."""
+        with suppress(RuntimeError, OutcomeUnknown):  # with its client it is closed, too
+            self._run(self._watch.close)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> Event:
+        if (event := self.next()) is None:
+            raise StopIteration
+        return event
