@@ -14,7 +14,6 @@ from urllib.parse import quote
 
 import click
 
-from kvstore.access.rights import Grant
 from kvstore.api.durations import duration_text, seconds_of
 from kvstore.api.paths import TOKENS, WHOAMI
 from kvstore.cli.choices import Choices
@@ -32,6 +31,7 @@ from kvstore.cli.options import (
 )
 from kvstore.cli.output import note, show_fields, show_rows, visible, wants_json
 from kvstore.errors import OutcomeUnknown
+from kvstore.server.auth.rights import Grant
 
 if TYPE_CHECKING:
     from kvstore.backends.cluster.nodes import Nodes

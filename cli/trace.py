@@ -26,7 +26,7 @@ from kvstore.cli.output import show_fields, visible, wants_json
 from kvstore.cluster.protocol.trace_messages import BUDGET_S, Span
 from kvstore.cluster.tracing.attribution import walk
 from kvstore.errors import KvstoreError
-from kvstore.tracing.story import HEADER, Story, in_words
+from kvstore.server.tracing.request_trace import HEADER, Story, in_words
 from kvstore.values import Get, Put
 
 BAR_MIN, BAR_MAX = 10, 60

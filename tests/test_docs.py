@@ -10,7 +10,7 @@ import pytest
 
 from kvstore.cli.errors import ExitCode
 from kvstore.cli.main import COMMANDS
-from kvstore.settings import SETTINGS, Setting
+from kvstore.server.config.settings import SETTINGS, Setting
 
 ROOT = Path(__file__).parent.parent
 PAGES = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/*.md"), *ROOT.glob("*/DESIGN.md")])

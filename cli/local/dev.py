@@ -41,7 +41,7 @@ from kvstore.local_cluster import (
     is_free,
 )
 from kvstore.node_process import NodeProcess
-from kvstore.settings import SETTINGS
+from kvstore.server.config.settings import SETTINGS
 
 CLUSTER_FILE = "cluster.json"
 """Says where the nodes are while they run."""

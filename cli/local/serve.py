@@ -11,7 +11,7 @@ from kvstore.api.text_values import suspicious_sign
 from kvstore.cli.errors import CommandFailed, ExitCode
 from kvstore.cli.options import option
 from kvstore.cli.output import note
-from kvstore.settings import SETTINGS, Setting
+from kvstore.server.config.settings import SETTINGS, Setting
 
 
 def _option_of(setting: Setting) -> click.Option:
@@ -30,7 +30,7 @@ def serve_command(config: Path | None, **flags: str | None) -> int:
 
     SIGTERM and SIGINT drain and stop it. Flags go before the environment, that before the TOML file.
     """
-    from kvstore.config import ConfigError, describe_unknown_variables, load_config  # noqa: PLC0415 - `serve --help` needs no configuration
+    from kvstore.server.config.node_config import ConfigError, describe_unknown_variables, load_config  # noqa: PLC0415 - `serve --help` needs no configuration
 
     if unknown := describe_unknown_variables(os.environ):
         note(f"kvstore: in the environment, but no settings of a node: {', '.join(unknown)}")
@@ -42,6 +42,6 @@ def serve_command(config: Path | None, **flags: str | None) -> int:
     if (sign := suspicious_sign(str(node_config.data))) is not None:
         note(f"kvstore: creating the data directory {str(node_config.data)!r}; check that its {sign!r} is intended")
 
-    from kvstore.node.node import run  # noqa: PLC0415 - a wrong option is told before the node's imports are paid for
+    from kvstore.server.node.node import run  # noqa: PLC0415 - a wrong option is told before the node's imports are paid for
 
     return run(node_config)

@@ -13,7 +13,6 @@ from typing import Any
 
 from msgspec import structs
 
-from kvstore.access.rights import Grant, Right, Rights
 from kvstore.api.addresses import kind_of, without_user
 from kvstore.api.paths import WHOAMI
 from kvstore.backends.cluster.nodes import LOOK_TIMEOUT_S, Nodes
@@ -29,6 +28,7 @@ from kvstore.cli.verification.verdicts import judge_aloud, show_judgement
 from kvstore.client.stores import store_at
 from kvstore.errors import BadRequest, KvstoreError, NoNodeReachable, NotAllowed
 from kvstore.local_cluster import ClusterFailed
+from kvstore.server.auth.rights import Grant, Right, Rights
 from kvstore.values import Get
 from kvstore.verify.faults.fault import Fault
 from kvstore.verify.faults.schedule import chosen_kinds

@@ -20,7 +20,7 @@ from typing import Any, NoReturn
 
 import kvstore.cli
 import kvstore.cli.main
-import kvstore.node.node
+import kvstore.server.node.node
 from kvstore.node_process import dying_with
 
 REQUEST_BYTES_MAX = 1 << 18

@@ -12,7 +12,7 @@ from functools import partial
 from itertools import count
 
 import kvstore
-from kvstore.http.server import NOTICE_S
+from kvstore.server.http.server import NOTICE_S
 from kvstore.values import Consistency
 from tests.cluster.client import Client, NoAnswer
 from tests.cluster.harness import ClusterHarness, wait_until

@@ -10,7 +10,6 @@ from typing import cast
 
 import pytest
 
-from kvstore.access.keyring import ANYBODY
 from kvstore.cluster.admission.controller import FEW, WINDOW_S
 from kvstore.cluster.coordination import coordinator
 from kvstore.cluster.coordination.writing.primary_handoff import PASS_ON_S
@@ -41,10 +40,11 @@ from kvstore.cluster.protocol.messages import (
     Unfit,
     has_more,
 )
-from kvstore.http import batch
-from kvstore.http.batch import BatchRun, parse_batch
-from kvstore.http.dispatch import Service
-from kvstore.http.parameters import Choice
+from kvstore.server.auth.keyring import ANYBODY
+from kvstore.server.http.dispatch import Service
+from kvstore.server.http.handlers import batch
+from kvstore.server.http.handlers.batch import BatchRun, parse_batch
+from kvstore.server.http.parameters import Choice
 from tests.coordination.overheard import Said, watch
 from tests.coordination.three_nodes import MANY_KEYS, TURN_S, Cluster, Fate, Told, form_cluster
 from tests.kvstore.http.honest_backend import ThreeNodes
@@ -335,7 +335,7 @@ async def test_nor_does_it_make_the_primary_seem_slow() -> None:
 
 
 ROOM = SimpleNamespace(reads=None, writes=None, is_in_time=lambda *_: True)
-"""An Overload (kvstore/http/overload.py) that lets all in."""
+"""An Overload (kvstore/server/http/overload.py) that lets all in."""
 
 
 async def test_a_batch_goes_on_while_some_of_it_hang() -> None:

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from kvstore.config import NodeConfig, load_config
+from kvstore.server.config.node_config import NodeConfig, load_config
 from tests.docker.files import environment_of, yaml_of
 
 COMPOSE: dict[str, Any] = yaml_of("docker-compose.yml")

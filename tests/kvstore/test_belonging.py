@@ -12,8 +12,8 @@ from kvstore.cluster.membership.peer_history import PEERS, PeerMemory
 from kvstore.cluster.membership.topology import Member, encode_topology, form
 from kvstore.cluster.recovery.startup_check import PLACE, RECOVERY
 from kvstore.cluster.replica.hash_trees import HashTrees, digest
-from kvstore.config import NodeConfig
-from kvstore.node.belonging import TOPOLOGY, known_topology
+from kvstore.server.config.node_config import NodeConfig
+from kvstore.server.node.cluster_identity import TOPOLOGY, known_topology
 from kvstore.storage.engine import Batch, FolderUnusable
 from kvstore.storage.keyspace import hash_of
 from kvstore.storage.record import Hint, Record, ReplicaState

@@ -10,11 +10,11 @@ from pathlib import Path
 import pytest
 from cryptography.hazmat.primitives.serialization import BestAvailableEncryption, Encoding, PrivateFormat
 
-from kvstore.config import load_config
+from kvstore.server.config.node_config import load_config
+from kvstore.server.tls.credentials import load
+from kvstore.server.tls.files import TlsFiles
 from kvstore.tls import pem
 from kvstore.tls.authority import Authority
-from kvstore.tls.credentials import load
-from kvstore.tls.files import TlsFiles
 from tests.cluster.cli_runner import Cli
 from tests.kvstore.test_config import GOOD, faults
 

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from kvstore.api.addresses import parse_address, parse_members, parse_name
 from kvstore.cluster.model.consistency import Level
-from kvstore.config import (
+from kvstore.server.config.node_config import (
     Address,
     ConfigError,
     MemberAddress,
@@ -20,7 +20,7 @@ from kvstore.config import (
     load_config,
     unknown_variables,
 )
-from kvstore.settings import SETTINGS, Setting
+from kvstore.server.config.settings import SETTINGS, Setting
 
 GOOD: dict[str, str | None] = {
     "name": "n1",

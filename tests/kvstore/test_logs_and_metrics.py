@@ -10,14 +10,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvstore.logs import KEY_CHARACTERS_MAX, escape_key
-from kvstore.metrics import LATENCY_BOUNDS_S, Metrics
+from kvstore.server.logs import KEY_CHARACTERS_MAX, escape_key
+from kvstore.server.metrics import LATENCY_BOUNDS_S, Metrics
 
 SCRIPT = """
 import logging, structlog
 from pathlib import Path
 from kvstore import logs
-from kvstore.config import Address, NodeConfig
+from kvstore.server.config.node_config import Address, NodeConfig
 config = NodeConfig(name="n1", data=Path("d"), http=Address("localhost", 1), peer=Address("localhost", 2), members=(),
                     cluster_secret=b"sesame-open-sesame", log_level="{level}", log_format="{form}")
 logs.configure(config)

@@ -6,7 +6,7 @@ import pytest
 
 from kvstore.api.stats_report import MemberStats
 from kvstore.cluster.protocol.stats_messages import Figures, Times, Traffic
-from kvstore.stats.verdict import judge
+from kvstore.server.stats.slow_node import judge
 
 
 def member(name: str, commit: float = 2, lag: float = 0, stalled: float = 0, **trips: float) -> MemberStats:

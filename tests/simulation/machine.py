@@ -18,8 +18,8 @@ from kvstore.cluster.link.handshake import PROTOCOL_VERSION, Identity
 from kvstore.cluster.membership.topology import Member, Topology
 from kvstore.cluster.node import ClusterNode
 from kvstore.cluster.runtime.tasks import Tasks
-from kvstore.config import NodeConfig, load_config
-from kvstore.node.standing import Standing
+from kvstore.server.config.node_config import NodeConfig, load_config
+from kvstore.server.node.membership_state import Standing
 from kvstore.storage.engine import Batch, CommitFailed, DiskFull
 from kvstore.storage.group_commit import GroupCommit
 from tests.simulation.loop import WALL_START_MS, Life, SimulationLoop
@@ -113,7 +113,7 @@ class Process:
         return not self._standing.is_serving
 
     async def run(self, admitted_to: Topology | None) -> None:
-        """Starts the node, as kvstore/node/node.py does, and stops it once it is admitted. In its own life."""
+        """Starts the node, as kvstore/server/node/node.py does, and stops it once it is admitted. In its own life."""
         standing, place = self._standing, f"{self.machine.place}{'-copied' if self.is_copy else ''}"
         await self.engine.open()
         try:

@@ -14,9 +14,9 @@ import pytest
 import uvloop
 from yarl import URL
 
-from kvstore.config import Address, MemberAddress, NodeConfig
-from kvstore.http.server import HttpServer
-from kvstore.metrics import Metrics
+from kvstore.server.config.node_config import Address, MemberAddress, NodeConfig
+from kvstore.server.http.server import HttpServer
+from kvstore.server.metrics import Metrics
 from tests.kvstore.http.honest_backend import NOW_MS, HonestBackend, ThreeNodes
 from tests.kvstore.http.honest_locks import HonestLocks
 

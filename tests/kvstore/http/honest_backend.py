@@ -1,4 +1,4 @@
-"""A backend and a view for tests: one store in memory that keeps the contract of kvstore/http/backend.py.
+"""A backend and a view for tests: one store in memory that keeps the contract of kvstore/server/http/backend.py.
 
 It is honest: what is written is read back, conditions and fences are checked, versions grow, deletions leave
 tombstones. For outcomes that a store in memory never has, a test puts one in `next_outcome`.
@@ -40,7 +40,7 @@ from kvstore.cluster.snapshots.broadcast import TooFew
 from kvstore.cluster.transactions.outcomes import Ended, NotYetSupported, TransactionOutcome, TransactionRequest
 from kvstore.cluster.watching.events import Blind, Watcher
 from kvstore.cluster.watching.service import Watch
-from kvstore.http.backend import MemberView, Unreachable
+from kvstore.server.http.backend import MemberView, Unreachable
 from kvstore.storage.ballot import NONE, ballot_of
 from kvstore.storage.engine import ScanEntry
 from kvstore.storage.record import Record

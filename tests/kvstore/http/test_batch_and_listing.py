@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from kvstore.cluster.model.requests import Listed, TimedOut, Unknown, Written
-from kvstore.http import batch
+from kvstore.server.http.handlers import batch
 from tests.kvstore.http.conftest import Node, Reply
 
 JSON = {"Content-Type": "application/json"}

@@ -12,9 +12,9 @@ from hypothesis import strategies as st
 from kvstore.api.limits import OPERATIONS_MAX
 from kvstore.cluster.model.consistency import Level
 from kvstore.errors import KvstoreError
-from kvstore.http import batch
-from kvstore.http.batch import name_of, parse_batch, parse_operation
-from kvstore.http.parameters import Choice
+from kvstore.server.http.handlers import batch
+from kvstore.server.http.handlers.batch import name_of, parse_batch, parse_operation
+from kvstore.server.http.parameters import Choice
 
 CHOICE = Choice(Level.STRONG, 2, 2, 5.0)
 PLAIN = '{"operations":[{"op":"put","key":"a","value":"1"}]}'

@@ -11,12 +11,12 @@ from typing import Any
 
 import pytest
 
-from kvstore.access.keyring import ANYBODY
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import WriteOutcome, WriteRequest
-from kvstore.http import batch
-from kvstore.http.batch import BatchRun, parse_batch
-from kvstore.http.parameters import Choice
+from kvstore.server.auth.keyring import ANYBODY
+from kvstore.server.http.handlers import batch
+from kvstore.server.http.handlers.batch import BatchRun, parse_batch
+from kvstore.server.http.parameters import Choice
 from tests.kvstore.http.conftest import Node
 from tests.kvstore.http.test_batch_and_listing import post
 from tests.kvstore.http.test_straight import body_bytes, connect, go_on, healthy, in_flight, tasks_made, until

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from kvstore.http.conditions import parse_date
+from kvstore.server.http.conditions import parse_date
 from kvstore.storage.ballot import ballot_of, version_text
 from kvstore.storage.record import Record
 from tests.kvstore.http.conftest import Node

@@ -11,8 +11,8 @@ import pytest
 from aiohttp import web
 from multidict import CIMultiDict
 
-from kvstore.http import connection
-from kvstore.http.bodies import Bodies
+from kvstore.server.http import connection
+from kvstore.server.http.bodies import Bodies
 from tests.kvstore.http.conftest import Node, Start
 from tests.kvstore.http.test_waiting import until
 from tests.kvstore.http.test_wire import HOST, healthy, sample

@@ -9,8 +9,8 @@ import socket
 
 import pytest
 
-from kvstore.http import server
-from kvstore.http.server import AT_ONCE, Entrance
+from kvstore.server.http import server
+from kvstore.server.http.server import AT_ONCE, Entrance
 from tests.kvstore.http.test_straight import until
 
 BOTH_LOOPS = True

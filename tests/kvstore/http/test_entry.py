@@ -8,8 +8,8 @@ import json
 import pytest
 
 from kvstore.api.shared_calls import may_share
-from kvstore.http.dispatch import Route
-from kvstore.http.overload import VITAL
+from kvstore.server.http.dispatch import Route
+from kvstore.server.http.overload import VITAL
 from tests.kvstore.http.conftest import Node, Start
 from tests.kvstore.http.test_straight import GET, ask, go_on, tasks_made, under_way
 

@@ -7,7 +7,7 @@ from itertools import pairwise
 
 import pytest
 
-from kvstore.http.overload import (
+from kvstore.server.http.overload import (
     AGAIN_S,
     AGAIN_S_MAX,
     FREE_PER_S,

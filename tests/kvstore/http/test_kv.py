@@ -9,7 +9,7 @@ import pytest
 
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import Conflict, Found, NoRoom, Overloaded, TimedOut, Unavailable, Unknown, Written
-from kvstore.http import overload
+from kvstore.server.http import overload
 from kvstore.storage.record import Record
 from tests.kvstore.http.conftest import Node, Start
 from tests.kvstore.http.honest_backend import WRITTEN_MS

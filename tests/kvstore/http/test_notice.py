@@ -8,7 +8,7 @@ import socket
 import pytest
 
 import kvstore
-from kvstore.http import server
+from kvstore.server.http import server
 from tests.kvstore.client import misbehaving
 from tests.kvstore.http.conftest import Node
 

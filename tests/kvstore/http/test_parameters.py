@@ -10,8 +10,8 @@ from hypothesis import strategies as st
 
 from kvstore.cluster.model.consistency import Level
 from kvstore.errors import KvstoreError
-from kvstore.http import parameters
-from kvstore.http.parameters import Choice, parameter_set
+from kvstore.server.http import parameters
+from kvstore.server.http.parameters import Choice, parameter_set
 
 KNOWN = parameter_set(Level.STRONG)
 

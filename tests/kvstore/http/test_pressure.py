@@ -9,9 +9,9 @@ import pytest
 
 from kvstore.cluster.admission import controller
 from kvstore.cluster.admission.controller import WINDOW_S, Admission
-from kvstore.http import connection
-from kvstore.http.answers import overloaded, receipt_of_refusal, render
-from kvstore.http.overload import DETAIL, LAG_INTERVAL_S, LAGS_REMEMBERED, LoopLag, TooMuch
+from kvstore.server.http import connection
+from kvstore.server.http.overload import DETAIL, LAG_INTERVAL_S, LAGS_REMEMBERED, LoopLag, TooMuch
+from kvstore.server.http.responses import overloaded, receipt_of_refusal, render
 from tests.kvstore.http.conftest import Node, Start
 from tests.kvstore.http.test_waiting import until
 from tests.kvstore.http.test_wire import sample

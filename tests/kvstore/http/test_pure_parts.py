@@ -11,8 +11,8 @@ import pytest
 from kvstore.api import validation
 from kvstore.cluster.model.consistency import Level
 from kvstore.errors import BadRequest
-from kvstore.http.answers import CODES, age, http_date, receipt, receipt_of_refusal
-from kvstore.http.bodies import accepts
+from kvstore.server.http.bodies import accepts
+from kvstore.server.http.responses import CODES, age, http_date, receipt, receipt_of_refusal
 from tests.kvstore.http.conftest import Node
 from tests.kvstore.http.honest_backend import ThreeNodes
 

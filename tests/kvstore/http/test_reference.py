@@ -14,9 +14,9 @@ import pytest
 from kvstore.api.limits import LIST_LIMIT_MAX
 from kvstore.cluster.model.locks.state import NAME_BYTES_MAX, OWNER_BYTES_MAX, PERMITS_MAX
 from kvstore.cluster.protocol.messages import KEY_BYTES_MAX
-from kvstore.http.parameters import LIST_LIMIT
-from kvstore.http.reference import Node as Document
-from kvstore.http.reference import describe
+from kvstore.server.http.handlers.reference import Node as Document
+from kvstore.server.http.handlers.reference import describe
+from kvstore.server.http.parameters import LIST_LIMIT
 from tests.cluster.harness import ClusterHarness
 from tests.kvstore.http.conftest import Node
 

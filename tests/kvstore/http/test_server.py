@@ -8,7 +8,7 @@ import resource
 import aiohttp
 import pytest
 
-from kvstore.http.server import FILES_KEPT_FREE, connections_max
+from kvstore.server.http.server import FILES_KEPT_FREE, connections_max
 from tests.kvstore.http.conftest import Node, Start
 from tests.kvstore.http.test_wire import sample
 

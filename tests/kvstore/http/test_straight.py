@@ -13,8 +13,8 @@ from typing import Any
 import pytest
 
 from kvstore.cluster.model.requests import WriteOutcome, WriteRequest
-from kvstore.http import connection, server
-from kvstore.http.connection import Connection
+from kvstore.server.http import connection, server
+from kvstore.server.http.connection import Connection
 from kvstore.storage.ballot import ballot_of
 from kvstore.storage.record import Record
 from tests.kvstore.http.conftest import Node, Start

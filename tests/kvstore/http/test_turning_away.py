@@ -10,7 +10,7 @@ import pytest
 
 from kvstore.cluster.admission import controller
 from kvstore.cluster.admission.controller import FEW
-from kvstore.http.overload import Holding
+from kvstore.server.http.overload import Holding
 from tests.kvstore.http.conftest import Node, Start
 from tests.kvstore.http.test_straight import GET, VERSION, Stream, answer_of, ask, connect, put, until
 from tests.kvstore.http.test_wire import sample

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from kvstore.cluster.model.requests import Unknown
-from kvstore.http.locks import rfc3339
+from kvstore.server.http.handlers.locks import rfc3339
 from tests.kvstore.http.conftest import Node, Reply
 from tests.kvstore.http.honest_backend import NOW_MS
 

@@ -14,7 +14,7 @@ import pytest
 
 from kvstore.cluster.model.locks.outcomes import AcquireOutcome, Client
 from kvstore.cluster.model.locks.state import Wish
-from kvstore.http.connection import PROBES, Connection, WaitingClient
+from kvstore.server.http.connection import PROBES, Connection, WaitingClient
 from tests.kvstore.http.conftest import Node, Reply, Start
 from tests.kvstore.http.test_wire import sample
 from tests.kvstore.http.wire import status_of

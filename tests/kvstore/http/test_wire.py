@@ -8,7 +8,7 @@ import time
 
 import pytest
 
-from kvstore.http import connection
+from kvstore.server.http import connection
 from tests.kvstore.http.conftest import Node, Start
 from tests.kvstore.http.wire import exchange, first_head, status_of
 

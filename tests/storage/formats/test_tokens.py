@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvstore.access.tokens import decode, digest_of
+from kvstore.server.auth.tokens import decode, digest_of
 
 TABLE = bytes.fromhex(
     "9186a46e616d65a473686f70a6646967657374c420cc8f8a9cb1be2c764baf7060738aa328879b6d7c025b193d29c2346c1183c767a66772"

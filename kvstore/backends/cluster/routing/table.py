@@ -30,7 +30,7 @@ import msgspec
 
 from kvstore.backends.cluster.routing.route import Destination, route_of
 from kvstore.cluster.model.placement import replica_set
-from kvstore.settings import PARTITIONS_MAX
+from kvstore.server.config.settings import PARTITIONS_MAX
 from kvstore.storage.ballot import SLOTS_MAX
 from kvstore.storage.keyspace import partition_of
 

@@ -1,0 +1,40 @@
+"""Keeps a browser's EventSource reconnecting while a node can't serve its watch.
+
+An EventSource reconnects after a stream has ended, but gives up for good after any status other than 200 (WHATWG HTML,
+section 9.2.3). It therefore gets an empty stream where every other client gets 503.
+"""
+
+from __future__ import annotations
+
+from aiohttp.web import BaseRequest
+
+from kvstore.api.paths import EVENT_STREAM, WATCH
+from kvstore.server.http.guard import shared_with_origin
+from kvstore.server.http.responses import NOSNIFF, Answer
+
+STREAM_HEADERS = (
+    f"Content-Type: {EVENT_STREAM}; charset=utf-8\r\nCache-Control: no-store\r\nX-Accel-Buffering: no\r\n{NOSNIFF}"
+)
+RETRY_MS = 2_000
+
+
+def is_event_source(request: BaseRequest) -> bool:
+    """Whether the request is a watch with the two headers that the standard makes every EventSource send."""
+    return (
+        (request.method, request.raw_path.partition("?")[0]) == ("GET", WATCH)
+        and request.headers.get("Accept") == EVENT_STREAM
+        and request.headers.get("Cache-Control") == "no-cache"
+    )
+
+
+def retry_later(request: BaseRequest, refusal: Answer) -> Answer:
+    """Turn a 503 into a stream that only says when to reconnect, with the problem document as a comment.
+
+    The browser fires `open` for this stream, so a page may list its prefix and miss the changes until it reconnects.
+    A request without an id is therefore given one that is unknown, and the next stream begins with a reset.
+    """
+    has_id = request.headers.get("Last-Event-ID") or request.query.get("after")
+    body = b": unavailable: %b\nretry: %d\n%b\n" % (refusal.body, RETRY_MS, b"" if has_id else b"id: 0\n")
+    answer = Answer(200, STREAM_HEADERS + shared_with_origin(request), body)
+    answer.common, answer.keep_alive = refusal.common, False
+    return answer

@@ -1,0 +1,247 @@
+"""Edits of one key: /v1/incr, /v1/append, /v1/touch and /v1/getset, and a PUT or DELETE that has to be one.
+
+All are strong, and end in `transact`, as transactions do (txn.py).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import chain
+from math import inf
+from time import monotonic
+from typing import Any
+
+from msgspec import Raw
+from msgspec.structs import replace
+
+from kvstore.api import validation
+from kvstore.api.error_mapping import refusal_of_edit, rfc3339, verb_of
+from kvstore.api.idempotency.fingerprints import Fingerprints
+from kvstore.api.paths import value_members
+from kvstore.api.validation import bad
+from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.model.operations import Add, Append, Edit, Edited, Failed, Get, Set, Touch, fits_request_log
+from kvstore.cluster.model.requests import (
+    BadFence,
+    Condition,
+    Conflict,
+    Found,
+    NoRoom,
+    ReadRequest,
+    Unavailable,
+    Unknown,
+)
+from kvstore.cluster.protocol.retries import KEPT_MS
+from kvstore.cluster.transactions.outcomes import (
+    Ended,
+    NameReused,
+    NotYetSupported,
+    TransactionOutcome,
+    TransactionRequest,
+)
+from kvstore.server.http import sessions
+from kvstore.server.http.backend import outcome_of
+from kvstore.server.http.bodies import refuse_encoding, stored_type
+from kvstore.server.http.conditions import NEVER, Preconditions, fence_of, narrowed, turn_of, write_condition
+from kvstore.server.http.dispatch import Visit
+from kvstore.server.http.idempotency import atomic_writes, batches
+from kvstore.server.http.responses import READ_FIRST, REPLAYED, Answer, Problem, json_answer, problem_of, receipt
+from kvstore.storage.ballot import version_text
+from kvstore.storage.request_log import RequestId
+
+Members = dict[str, Any]
+_OPERATIONS = {Set: b"set", Add: b"add", Append: b"append", Touch: b"touch"}
+
+
+async def incr(visit: Visit) -> Answer:
+    """POST."""
+    if await visit.read(visit.service.value_bytes_max):
+        raise bad("body", "an increment has none; write how much to add as ?by=5")
+    return await write(visit, validation.addition(visit.choice.by, visit.choice.min, visit.choice.max))
+
+
+async def append(visit: Visit) -> Answer:
+    """POST."""
+    return await write(visit, Append(*await _value(visit), visit.service.value_bytes_max))
+
+
+async def touch(visit: Visit) -> Answer:
+    """POST."""
+    await visit.read(0)
+    return await write(visit, Touch())
+
+
+async def getset(visit: Visit) -> Answer:
+    """POST."""
+    return await write(visit, Set(*await _value(visit), visit.choice.keep_ttl, tells_old=True))
+
+
+async def put(visit: Visit) -> Answer:
+    """Replay a PUT. kv.py serves its first run."""
+    return await write(visit, Set(*await _value(visit), visit.choice.keep_ttl))
+
+
+async def delete(visit: Visit) -> Answer:
+    """Replay a DELETE. kv.py serves its first run."""
+    await visit.read(0)
+    return await write(visit, Set(None))
+
+
+async def _value(visit: Visit) -> tuple[bytes, str]:
+    if visit.is_replay_only:  # a body above the node's limit is read only if there is a record to compare it with
+        await atomic_writes.read(visit, visit.name)
+    refuse_encoding(visit.head.headers)
+    content_type = stored_type(visit.head.headers)
+    return await visit.read(visit.value_bytes_max), content_type
+
+
+async def write(visit: Visit, action: Set | Add | Append | Touch) -> Answer:
+    """Does that to the key in the path, on the conditions of the headers."""
+    key, headers, choice = visit.name, visit.head.headers, visit.choice
+    condition, narrower = write_condition(headers, choice.level)
+    edit = Edit(action, condition, None, fence_of(headers, choice.level, is_read=False), choice.ttl_ms)
+    request = _request_id_of(visit, action) if narrower is None else None
+    fingerprints = None if request else atomic_writes.fingerprints_of_write(visit, key, edit, narrower)
+    if not ((fingerprints or request) and isinstance(action, Set)):
+        validation.require_strong("change that depends on the value", choice.level, "written")
+    if narrower is not None and not visit.is_replay_only:
+        condition = await _narrowed(visit, narrower)
+    edit = replace(edit, condition=condition, turn=turn_of(headers) or 0, request=request)
+    try:
+        (result,), ended = await transact(visit, [(key, edit)], fingerprints)
+    except Problem as refusal:
+        if not (request and _is_getset(action) and visit.has_record and refusal.code == "too-large"):
+            raise
+        (result,), ended = await _getset_as_transaction(visit, edit, request)
+    told = members_of(key, edit, result)
+    told |= {"consistency": Level.STRONG, "acks": len(ended.replicas), "replicas": visit.service.view.topology.n}
+    etag = "" if action == Set(None) else f'ETag: "{told["version"]}"\r\n'
+    return json_answer(told, headers=etag + header_lines(visit, ended))
+
+
+def _is_getset(action: object) -> bool:
+    return isinstance(action, Set) and action.tells_old
+
+
+def _request_id_of(visit: Visit, action: Set | Add | Append | Touch) -> RequestId | None:
+    """Return the request id of the write, or None if it has none or must run as a transaction."""
+    if isinstance(action, Set) and action.tells_old:
+        # A large value usually replaces a large one. Every attempt has the same body, so all choose the same path.
+        is_small = fits_request_log(action.value, action.content_type)
+        return batches.request_id_of(visit, b"getset", action.value) if is_small else None
+    operand = action.by.encode() if isinstance(action, Add) else getattr(action, "value", None)
+    return batches.request_id_of(visit, _OPERATIONS[type(action)], operand)
+
+
+async def _getset_as_transaction(visit: Visit, edit: Edit, request: RequestId) -> tuple[list[Edited], Ended]:
+    """Run a getset that was refused because the previous value does not fit the key's request log.
+
+    That refusal is logged, so every attempt of the request ends up here. The transaction's idempotency record then
+    ensures that only one of them is applied, and stores the previous value outside the key's record.
+    """
+    visit.has_record = False
+    if visit.service.wall_ms() - request.created_ms > KEPT_MS:  # The log can outlive the idempotency record.
+        raise problem_of(Unknown(visit.choice.writes_needed, 0, (), None), "written")
+    left_s = visit.choice.timeout_s - (monotonic() - visit.started_s)
+    edit = replace(edit, request=None)
+    fingerprints = atomic_writes.fingerprints_of_write(visit, visit.name, edit, None)
+    return await transact(visit, [(visit.name, edit)], fingerprints, timeout_s=left_s)
+
+
+async def _narrowed(visit: Visit, asked: Preconditions) -> Condition:
+    """The version that is there, if it is one of those asked for."""
+    read = ReadRequest(visit.name, Level.STRONG, visit.service.view.topology.majority, visit.choice.timeout_s)
+    found = await outcome_of(visit.service.backend.begin_read, read)
+    if not isinstance(found, Found):
+        raise problem_of(Unavailable(read.needed, 0, ()), "written")
+    version = found.record.origin if found.record is not None and found.record.value is not None else None
+    return narrowed(asked, Conflict(version, 0, ())) or NEVER
+
+
+async def transact(
+    visit: Visit,
+    edits: Sequence[tuple[bytes, Edit]],
+    fingerprints: Fingerprints | None,
+    places: Sequence[Members] = ({},),
+    timeout_s: float = inf,
+) -> tuple[list[Edited], Ended]:
+    """The result of each edit. places: what a refusal says of where each stands. Raises Problem."""
+    sessions.join(visit)
+    is_optional = visit.choice.idempotency == "auto"
+    batches.refuse_weak_auto(visit)
+    choice = visit.choice = visit.choice.strengthened(visit.service.view.topology.majority)
+    once = None if fingerprints is None else batches.once_of(visit, fingerprints)
+    outcome: TransactionOutcome
+    if visit.is_replay_only:
+        outcome = await atomic_writes.read(visit, min(key for key, _ in edits))
+    else:
+        too_large, left_s = await visit.service.budget.reserve_transaction(visit, edits, once)
+        request = TransactionRequest(edits, choice.writes_needed, min(left_s, timeout_s), once, refusal=too_large)
+        visit.keys = chain((key for key, _ in edits), request.registers)
+        outcome = await visit.service.backend.transact(request)
+    if isinstance(outcome, NameReused):
+        assert fingerprints is not None
+        outcome = atomic_writes.replay(visit, outcome, fingerprints, len(edits))
+    match outcome:
+        case Ended(answer, replicas, is_replay):
+            ended = Ended(answer, replicas[: choice.writes_needed], is_replay)  # so that each answer to it is the same
+            visit.has_record = True
+        case NotYetSupported(members):
+            why = f"an older version runs on {', '.join(members)}"
+            detail = f"Nothing was done: {why}. Upgrade all nodes first."
+            raise bad("idempotency", f"{why}; send it without") if is_optional else Problem("not-yet-supported", detail)
+        case NoRoom() if is_optional and request.only_deletes:
+            raise bad("idempotency", "there is no room to remember it, while a deletion needs none; send it without")
+        case failure:
+            done = verb_of(edit for _, edit in edits) if isinstance(failure, BadFence) else "written"
+            problem = problem_of(failure, done, unknown=batches.ASK_AGAIN if once else READ_FIRST)
+            problem.told = _receipt(visit, getattr(failure, "replicas", ()))
+            raise problem
+    if isinstance(answer, Failed):
+        raise _refusal(visit, edits, answer, ended, places[answer.place])
+    if visit.session is not None:
+        for (key, _), result in zip(edits, answer.results, strict=True):
+            visit.session.note(key, result.origin)
+    return answer.results, ended
+
+
+def _refusal(visit: Visit, edits: atomic_writes.Edits, failed: Failed, ended: Ended, place: Members) -> Problem:
+    why = failed.why
+    problem = Problem.of(refusal_of_edit(edits[failed.place][1], why, verb_of(edit for _, edit in edits)))
+    problem.told, problem.headers = _receipt(visit, ended.replicas), REPLAYED * ended.is_replay
+    if isinstance(why, Conflict) and why.turn:
+        place, visit.has_waited = place | {"turn": why.turn}, True
+    problem.fields = {**problem.fields, **place}
+    return problem
+
+
+def header_lines(visit: Visit, ended: Ended) -> str:
+    """Of the answer to what was applied."""
+    return f"KV-Receipt: {_receipt(visit, ended.replicas)}\r\n{REPLAYED * ended.is_replay}"
+
+
+def _receipt(visit: Visit, replicas: Sequence[str]) -> str:
+    return receipt(visit.service.view, Level.STRONG, visit.choice.writes_needed, len(replicas), replicas)
+
+
+def members_of(key: bytes, edit: Edit, result: Edited) -> Members:
+    """What is told of it. Expiry is a moment, so that the answer to a repetition is the first one, and still true."""
+    told: Members = {"key": key.decode(), "version": version_text(result.origin)}
+    found: Members | None = None
+    if (record := result.told) is not None:
+        found = {"version": version_text(record.origin), "content_type": record.content_type}
+        found |= value_members(record.value or b"") | _expiry(record.expires_at_ms)
+    match edit.action:
+        case Get():
+            return told | (found or {"version": None})
+        case Set(tells_old=True):
+            told["old"] = found
+        case Add() if found is not None:
+            told["value"] = Raw(found["value"])
+        case Append():
+            told["size"] = result.size
+    return told | _expiry(result.expires_at_ms)
+
+
+def _expiry(at_ms: int) -> Members:
+    return {"expires_at": rfc3339(at_ms)} if at_ms else {}

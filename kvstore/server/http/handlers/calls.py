@@ -1,0 +1,128 @@
+"""POST /v1/calls: several requests in one. Each is dispatched, authorised, counted and audited as if it came alone.
+
+The responses are streamed as the calls end, so a slow key does not hold up the others.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from functools import partial
+from typing import Any, cast
+
+import msgspec
+from aiohttp import HttpVersion11, hdrs
+from multidict import CIMultiDict, CIMultiDictProxy
+
+from kvstore.api import shared_calls
+from kvstore.api.paths import KEYS
+from kvstore.api.shared_calls import Call, CallResponse
+from kvstore.server.http.dispatch import Visit
+from kvstore.server.http.responses import NOSNIFF, Answer, Head, Problem, StraightHead
+
+BODY_BYTES_MAX = 4 << 20
+LINGER_S = 0.01
+"""How long finished calls wait for the others. Usually all end within it, and the response needs a single write."""
+_HEADERS = f"Content-Type: application/x-ndjson\r\n{NOSNIFF}Cache-Control: no-store\r\nX-Accel-Buffering: no\r\n"
+_STREAM_HEAD = f"HTTP/1.1 200 OK\r\n{_HEADERS}Transfer-Encoding: chunked\r\n\r\n".encode()
+_INHERITED = (hdrs.HOST, hdrs.AUTHORIZATION)
+_is_target = re.compile(r"[A-Za-z0-9._~!$&'()*+,;=:@%/?-]{1,4000}").fullmatch
+_is_header_value = re.compile(r"[ -~]{0,1024}").fullmatch
+_decode = msgspec.json.Decoder(list[Call]).decode
+_encode_lines = msgspec.json.Encoder().encode_lines
+
+
+async def post_calls(visit: Visit) -> None:
+    """Serve a shared request whose body may still be arriving."""
+    _SharedRequest(visit).start(await visit.read(BODY_BYTES_MAX))
+
+
+def begin_calls(visit: Visit, body: bytes) -> None:
+    """Serve a shared request that has arrived whole, without a task."""
+    visit.body_bytes = visit.service.bodies.take(body, BODY_BYTES_MAX)
+    _SharedRequest(visit).start(body)
+
+
+def _parse(body: bytes) -> list[Call]:
+    """Return the calls. Raises Problem, so that none of them runs if any is malformed."""
+    try:
+        calls = _decode(body)
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+        raise Problem("bad-json", f"The body is not a list of calls: {str(error)!a:.200}. Nothing was done.") from None
+    if not 0 < len(calls) <= shared_calls.CALLS_MAX:
+        raise Problem("bad-request", f"A request has 1 to {shared_calls.CALLS_MAX} calls. Nothing was done.")
+    for index, call in enumerate(calls):
+        is_allowed = shared_calls.may_share(call.method, call.target) and call.headers.keys() <= shared_calls.HEADERS
+        is_well_formed = _is_target(call.target) and all(map(_is_header_value, call.headers.values()))
+        if not (is_allowed and is_well_formed and len(call.body) <= shared_calls.CALL_BODY_BYTES_MAX):
+            detail = f"Call {index} cannot share a request, because of its route, headers or size. Nothing was done."
+            raise Problem("bad-request", detail)
+    return calls
+
+
+class _EndOfStream(Answer):
+    """The last chunk of a response whose head was sent before."""
+
+    __slots__ = ()
+
+    def _head_lines(self, head: Head) -> bytes:
+        return b""
+
+
+class _SharedRequest:
+    """Runs the calls of one request, and collects their responses."""
+
+    def __init__(self, visit: Visit) -> None:
+        self._visit = visit
+        self._finished: list[CallResponse] = []
+        self._running = 0
+        self._timer: asyncio.TimerHandle | None = None
+        self._is_streaming = False
+
+    def start(self, body: bytes) -> None:
+        """Dispatch all calls. Raises Problem."""
+        visit, calls = self._visit, _parse(body)
+        outer = visit.head.headers
+        inherited = CIMultiDict([(name, outer[name]) for name in _INHERITED if name in outer])
+        parsed: dict[tuple[str, str | None], dict[Any, Any]] = {}
+        visit.has_waited, self._running = True, len(calls)  # The calls have their own latencies.
+        for index, call in enumerate(calls):
+            headers = inherited.copy()
+            headers.update(call.headers)
+            known: dict[Any, Any] = {}
+            if call.target.startswith(KEYS) and call.headers.keys() <= {"Content-Type", "Idempotency-Key"}:
+                known = parsed.setdefault((call.method, call.headers.get("Content-Type")), known)
+            head = StraightHead(call.method, call.target, CIMultiDictProxy(headers), known)
+            visit.dispatch(head, call.body, partial(self._ended, index, call.method))
+
+    def _ended(self, index: int, method: str, answer: Answer) -> None:
+        if method == "GET" and len(answer.body) > shared_calls.RESPONSE_BYTES_MAX:
+            self._finished.append(CallResponse(index, shared_calls.SEND_ALONE, "", b""))
+        else:
+            headers = answer.headers if answer.keep_alive else answer.headers + answer.common
+            self._finished.append(CallResponse(index, answer.status, headers, answer.body))
+        self._running -= 1
+        if not self._running:
+            self._finish()
+        elif self._timer is None:
+            self._timer = asyncio.get_running_loop().call_later(LINGER_S, self._flush)
+
+    def _flush(self) -> None:
+        """Send the responses that are ready. HTTP/1.0 has no chunks, so there they wait for the last call."""
+        self._timer = None
+        head, transport = self._visit.head, cast("asyncio.WriteTransport | None", self._visit.client.transport)
+        if transport is not None and not transport.is_closing() and head.version == HttpVersion11 and head.keep_alive:
+            transport.write((b"" if self._is_streaming else _STREAM_HEAD) + self._chunk())
+            self._is_streaming = True
+
+    def _finish(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        if self._is_streaming:
+            self._visit.tell(_EndOfStream(200, "", self._chunk() + b"0\r\n\r\n"))
+        else:
+            self._visit.tell(Answer(200, _HEADERS, _encode_lines(self._finished)))
+
+    def _chunk(self) -> bytes:
+        lines, self._finished = _encode_lines(self._finished), []
+        return b"%x\r\n%b\r\n" % (len(lines), lines)

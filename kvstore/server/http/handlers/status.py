@@ -1,0 +1,125 @@
+"""Pages about the node and its cluster: /livez, /readyz and /metrics for what runs it, /v1/cluster, and /v1/repair."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from msgspec.structs import asdict
+
+from kvstore.server.http.access import UNCONFIRMED
+from kvstore.server.http.backend import ClusterView, Unreachable
+from kvstore.server.http.dispatch import Visit
+from kvstore.server.http.responses import Answer, Problem, json_answer
+from kvstore.server.metrics import CONTENT_TYPE
+from kvstore.storage.ballot import version_text
+from kvstore.storage.keyspace import partition_of
+
+
+async def live(visit: Visit) -> Answer:
+    """GET /livez: it answers, so it lives."""
+    return _report("live", ())
+
+
+async def ready(visit: Visit) -> Answer:
+    """GET /readyz: 503 with reasons while requests had better go elsewhere."""
+    service, access = visit.service, visit.service.access
+    draining = ("the node is stopping",) if service.overload.waiters.is_stopping else ()
+    unconfirmed = () if access is None or access.keyring.is_fresh(service.wall_ms()) else (UNCONFIRMED,)
+    return _report("ready", (*draining, *service.view.unready(), *unconfirmed))
+
+
+async def measure(visit: Visit) -> Answer:
+    """GET /metrics."""
+    headers = f"Content-Type: {CONTENT_TYPE}\r\nCache-Control: no-store\r\n"
+    return Answer(200, headers, visit.service.metrics.exposition())
+
+
+async def overview(visit: Visit) -> Answer:
+    """GET /v1/cluster."""
+    view = visit.service.view
+    return json_answer(
+        {
+            "cluster_name": view.cluster_name,
+            "cluster_id": view.topology.cluster_id,
+            "node": view.node_name,
+            "epoch": view.topology.epoch,
+            "n": view.topology.n,
+            "partitions": view.topology.partitions,
+            "members": list(view.members),
+            "candidates": [
+                {"name": node.name, "peer": node.peer, "zone": node.zone}
+                for node in visit.service.backend.admin.candidates()
+            ],
+            "placement": view.topology.placement,
+            "moving": view.topology.moving,
+            "authentication": visit.service.access is not None,
+            "restore_unfinished": view.is_restore_unfinished,
+            "convergence": view.convergence,
+        }
+    )
+
+
+async def stats(visit: Visit) -> Answer:
+    """GET /v1/stats."""
+    return json_answer(asdict(await visit.service.backend.stats()))
+
+
+async def homes(visit: Visit) -> Answer:
+    """GET /v1/cluster/homes: who holds each partition, and to whom it is on its way."""
+    topology = visit.service.view.topology
+    partitions = [
+        {"replicas": [*map(topology.name_of, holding)], "arriving": topology.names(set(asked) - set(holding))}
+        for holding, asked in zip(topology.homes, topology.replica_slots, strict=True)
+    ]
+    return json_answer({"epoch": topology.epoch, "partitions": partitions if topology.epoch else []})
+
+
+async def placement(visit: Visit) -> Answer:
+    """GET /v1/cluster/partitions: the replica set of a key, and with versions=true what each replica holds."""
+    view, choice = visit.service.view, visit.choice
+    if not view.topology.epoch:
+        raise Problem("quorum-unavailable", "This node is no member of a cluster, and knows no replicas. Ask a member.")
+    held = await visit.service.backend.versions(choice.key, choice.timeout_s) if choice.versions else None
+    topology = view.topology  # as it is after the wait, like the members
+    partition = partition_of(choice.key, topology.partitions)
+    return json_answer(
+        {
+            "key": choice.key.decode(),
+            "partition": partition,
+            "epoch": topology.epoch,
+            "n": topology.n,
+            "primary": view.primary(partition),
+            "replicas": [_replica(view, slot, held) for slot in topology.replica_slots[partition]],
+        }
+    )
+
+
+def _replica(view: ClusterView, slot: int, held: Mapping[str, int | Unreachable | None] | None) -> dict[str, Any]:
+    member = next(member for member in view.members if member.slot == slot)
+    shown: dict[str, Any] = {"name": member.name, "zone": member.zone, "state": member.state}
+    if held is not None:
+        version = held.get(member.name, "unreachable")
+        shown["version"] = version_text(version) if isinstance(version, int) else version
+    return shown
+
+
+async def repair(visit: Visit) -> Answer:
+    """POST /v1/repair: what nodes do by themselves, done by hand."""
+    choice, topology = visit.choice, visit.service.view.topology
+    if choice.partition > (last := topology.partitions - 1):
+        detail = f"Parameter 'partition': there is none of that number; they go from 0 to {last}."
+        raise Problem("bad-parameter", detail, parameter="partition", limit=last)
+    report = await visit.service.backend.repair(choice.partition, choice.timeout_s)
+    if isinstance(report, str):
+        detail = f"The partition's replicas were not compared: {report}. Nothing is lost by that; try again later."
+        raise Problem("quorum-unavailable", detail, outcome="none")
+    members = (*topology.members, *visit.service.view.topology.members)  # they may have changed meanwhile
+    names = {member.slot: member.name for member in members}
+    told = {"partition": choice.partition, "node": names[report.slot]} | asdict(report)
+    del told["slot"]
+    return json_answer(told | {"unreachable": sorted(names.get(slot, f"slot {slot}") for slot in report.unreachable)})
+
+
+def _report(good: str, reasons: Sequence[str]) -> Answer:
+    return json_answer({"status": f"not {good}" if reasons else good, "reasons": reasons}, 503 if reasons else 200)

@@ -1,0 +1,125 @@
+"""/v1/tokens and /v1/whoami. They work at an open node, too: tokens are handed out before it closes."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Annotated, cast
+
+from msgspec import Meta, Struct
+
+from kvstore.api.error_mapping import rfc3339
+from kvstore.api.limits import TTL_S_MAX
+from kvstore.api.validation import bad
+from kvstore.cluster.model.locks.register import Register, RegisterError
+from kvstore.cluster.protocol.disk_full import TOKENS_KEY
+from kvstore.server.auth import tokens
+from kvstore.server.auth.keyring import Caller
+from kvstore.server.auth.rights import Grant, Right
+from kvstore.server.auth.tokens import Token
+from kvstore.server.http.bodies import decode_strictly
+from kvstore.server.http.dispatch import Visit
+from kvstore.server.http.parameters import duration_ms
+from kvstore.server.http.responses import Answer, Failure, Problem, json_answer, problem_of
+
+BODY_BYTES_MAX = 16_384
+GRANTS_MAX = 32
+"""A listing asks for each prefix by itself."""
+MADE_UNKNOWN = "The token may have been made, but nobody was told it: revoke its name, and make it anew."
+REVOKED_UNKNOWN = "It may still be valid: revoke it again, until that succeeds or there is none."
+_NAME = re.compile("[A-Za-z0-9][A-Za-z0-9._@-]{0,62}")
+
+
+class _Wanted(Struct, forbid_unknown_fields=True):
+    name: str
+    allow: Annotated[tuple[str, ...], Meta(max_length=GRANTS_MAX)] = ()
+    expires: str | None = None
+
+
+async def create(visit: Visit) -> Answer:
+    """POST: the only answer that has the token itself."""
+    wanted = await visit.read_json(BODY_BYTES_MAX, lambda body: decode_strictly(body, _Wanted))
+    name, caller, access = _checked(wanted.name), visit.caller, visit.service.access
+    try:
+        grants = tuple(dict.fromkeys(map(Grant.parse, wanted.allow)))
+    except ValueError as wrong:
+        raise bad("allow", str(wrong)) from None
+    visit.deeds = [{"name": name, "allow": list(map(str, grants))}]
+    if access is not None and (beyond := _beyond(caller, grants)) is not None:
+        raise access.lacking(caller, Grant(Right.ADMIN, beyond.prefix))
+    secret, now_ms = tokens.new_secret(), visit.service.wall_ms()
+    ends = (caller.expires_ms, None if wanted.expires is None else now_ms + _lifetime_ms(wanted.expires))
+    token = Token(name, tokens.digest_of(secret), grants, now_ms, caller.name, min(filter(None, ends), default=None))
+    with _table(visit, "changed", MADE_UNKNOWN) as register:
+        await tokens.add(register, token, visit.choice.timeout_s)
+    return json_answer(_shown(token, now_ms) | {"token": secret}, 201)
+
+
+async def list_all(visit: Visit) -> Answer:
+    """GET and HEAD: those that who asks could have made."""
+    with _table(visit, "read") as register:
+        rows = sorted(tokens.decode(await register.read(visit.choice.timeout_s)), key=lambda row: row.name)
+    now_ms = visit.service.wall_ms()
+    return json_answer({"tokens": [_shown(row, now_ms) for row in rows if not _beyond(visit.caller, row.grants)]})
+
+
+async def revoke(visit: Visit) -> Answer:
+    """DELETE. The node that answers refuses the token from then on."""
+    name, service = _checked(visit.name), visit.service
+    await visit.read(0)
+    with _table(visit, "changed", REVOKED_UNKNOWN) as register:
+        gone = await tokens.remove(
+            register, lambda row: row.name == name and not _beyond(visit.caller, row.grants), visit.choice.timeout_s
+        )
+    if gone is None:
+        raise Problem("not-found", "No token has that name, among those that `kvstore token list` shows you.")
+    if service.access is not None:
+        await service.access.keyring.next_reading()
+    return json_answer(_shown(gone, service.wall_ms()))
+
+
+async def whoami(visit: Visit) -> Answer:
+    """GET and HEAD."""
+    name, rights, ends_ms = visit.caller
+    return json_answer({"name": name, "allow": [*map(str, rights.grants)], "expires_at": ends_ms and rfc3339(ends_ms)})
+
+
+def _beyond(caller: Caller, grants: tuple[Grant, ...]) -> Grant | None:
+    """The first that is not his to give or take. A token without any, such as a monitor's, is the whole cluster's."""
+    return next((one for one in grants or (Grant(Right.ADMIN, ""),) if not caller.rights.administer(one)), None)
+
+
+def _checked(name: str) -> str:
+    """A wrong one is not repeated: it may be the token itself."""
+    if name == tokens.ROOT:
+        raise bad("name", "root is the token of --root-token-file; to change it, replace that file on every node")
+    if not _NAME.fullmatch(name):
+        raise bad("name", "a token's name is 1 to 63 of letters, digits and . _ @ -, beginning with a letter or digit")
+    return name
+
+
+def _lifetime_ms(text: str) -> int:
+    lifetime_ms = duration_ms("expires", text)
+    if not 0 < lifetime_ms <= TTL_S_MAX * 1000:
+        raise bad("expires", "it must be above 0 and ten years at most; leave it out for a token that never expires")
+    return lifetime_ms
+
+
+@contextmanager
+def _table(visit: Visit, done: str, unknown: str = "") -> Iterator[Register]:
+    try:
+        yield visit.service.backend.register(TOKENS_KEY)
+    except RegisterError as error:
+        raise problem_of(cast(Failure, error.why), done, unknown=unknown) from None
+
+
+def _shown(token: Token, now_ms: int) -> dict[str, object]:
+    return {
+        "name": token.name,
+        "allow": list(map(str, token.grants)),
+        "created_at": rfc3339(token.created_ms),
+        "created_by": token.created_by,
+        "expires_at": token.expires_ms and rfc3339(token.expires_ms),
+        "expired": token.is_expired(now_ms),
+    }

@@ -1,0 +1,138 @@
+"""POST /v1/txn: compare some keys, then read and change some, all or nothing. How: cluster/transactions/."""
+
+from __future__ import annotations
+
+from typing import Literal
+
+from msgspec import UNSET, Struct, UnsetType
+
+from kvstore.api import validation
+from kvstore.api.limits import BATCH_BODY_BYTES_MAX, DEFAULT_CONTENT_TYPE
+from kvstore.api.size_limits import bytes_sent, check_sent
+from kvstore.api.validation import bad
+from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.model.operations import Add, Append, Edit, Get, Set, Touch
+from kvstore.cluster.model.requests import ALWAYS
+from kvstore.errors import KvstoreError
+from kvstore.server.auth.rights import Right
+from kvstore.server.http.bodies import decode_strictly
+from kvstore.server.http.conditions import IF_ABSENT, IF_EXISTS, parse_if_match, refuse_conditions
+from kvstore.server.http.dispatch import Visit
+from kvstore.server.http.handlers.atomic_operations import Members, header_lines, members_of, transact
+from kvstore.server.http.handlers.batch import WrittenOperation, condition_in, fence_in, refuse_fields, value_in
+from kvstore.server.http.idempotency import atomic_writes
+from kvstore.server.http.parameters import parse_ttl
+from kvstore.server.http.responses import Answer, Problem, json_answer
+
+_VALUE = ("value", "value_base64", "content_type", "ttl")
+_FIELDS = {
+    "get": (),
+    "delete": (),
+    "put": (*_VALUE, "keep_ttl"),
+    "getset": (*_VALUE, "keep_ttl"),
+    "append": _VALUE,
+    "touch": ("ttl",),
+    "incr": ("by", "min", "max", "ttl"),
+}
+"""Of each operation, beside its conditions."""
+_NOT_FOR = {op: tuple(sorted(set().union(*_FIELDS.values()) - set(own))) for op, own in _FIELDS.items()}
+
+
+class _Comparison(Struct, forbid_unknown_fields=True):
+    key: str
+    version: str | UnsetType | None = UNSET
+    """null, which a get tells of a key without a value, stands for none."""
+    exists: bool | UnsetType = UNSET
+    value: str | UnsetType = UNSET
+    value_base64: str | UnsetType = UNSET
+    op = "compare"
+
+    def edit(self, value_bytes_max: int) -> Edit:
+        if [self.version, self.exists, self.value, self.value_base64].count(UNSET) != 3:
+            raise bad("compare", "each has one of version, exists, value and value_base64")
+        if self.exists is not UNSET or self.version is None:
+            return Edit(None, IF_EXISTS if self.exists is True else IF_ABSENT)
+        if self.version is UNSET:
+            return Edit(None, ALWAYS, value_in(self.value, self.value_base64, value_bytes_max))
+        try:
+            return Edit(None, parse_if_match(self.version))
+        except ValueError as wrong:
+            raise bad("version", f"{wrong}; send the one that was read") from None
+
+
+class _Operation(WrittenOperation):
+    op: Literal["get", "put", "delete", "incr", "append", "touch", "getset"]  # type: ignore[assignment]
+    keep_ttl: bool | UnsetType = UNSET
+    by: int | UnsetType = UNSET
+    min: int | UnsetType = UNSET
+    max: int | UnsetType = UNSET
+
+    def edit(self, value_bytes_max: int) -> Edit:
+        refuse_fields(self, _NOT_FOR[self.op])
+        ttl_ms = 0 if self.ttl is UNSET else parse_ttl(self.ttl, may_be_never=self.op == "touch")
+        return Edit(self._action(value_bytes_max), condition_in(self), None, fence_in(self, Level.STRONG), ttl_ms)
+
+    def _action(self, value_bytes_max: int) -> Get | Set | Add | Append | Touch:
+        match self.op:
+            case "get":
+                return Get()
+            case "delete":
+                return Set(None)
+            case "touch" if self.ttl is UNSET:
+                raise bad("ttl", "a touch needs it: a time, or never")
+            case "touch":
+                return Touch()
+            case "incr":
+                least, most = (None if limit is UNSET else limit for limit in (self.min, self.max))
+                return validation.addition(1 if self.by is UNSET else self.by, least, most)
+        value = value_in(self.value, self.value_base64, value_bytes_max)
+        content_type = validation.content_type(self.content_type or DEFAULT_CONTENT_TYPE)
+        if self.op == "append":
+            return Append(value, content_type, value_bytes_max)
+        return Set(value, content_type, self.keep_ttl is True, tells_old=self.op == "getset")
+
+
+class _Body(Struct, forbid_unknown_fields=True):
+    compare: tuple[_Comparison, ...] = ()
+    operations: tuple[_Operation, ...] = ()
+
+
+async def post_txn(visit: Visit) -> Answer:
+    """POST."""
+    validation.require_strong("transaction", visit.choice.level, "written")
+    refuse_conditions(visit.head.headers)
+    edits, places = _parse(visit, await visit.read(BATCH_BODY_BYTES_MAX))
+    results, ended = await transact(visit, edits, atomic_writes.fingerprints_of_transaction(visit, edits), places)
+    told = [members_of(*one, result) for one, result in zip(edits, results, strict=True) if one[1].action is not None]
+    return json_answer({"results": told}, headers=header_lines(visit, ended))
+
+
+def _parse(visit: Visit, body: bytes) -> tuple[list[tuple[bytes, Edit]], list[Members]]:
+    """Return the checked edits and the position of each. Nothing keeps the parsed body, which has the values again."""
+    said = decode_strictly(body, _Body)
+    written: list[_Comparison | _Operation] = [*said.compare, *said.operations]
+    validation.operations(len(written))
+    places: list[Members] = [{"compare": place, "key": one.key} for place, one in enumerate(said.compare)]
+    places += [{"operation": place, "key": one.key} for place, one in enumerate(said.operations)]
+    edits = [_edit(visit, one, place) for one, place in zip(written, places, strict=True)]
+    validation.transaction(edits)
+    check_sent(bytes_sent(edit for _, edit in edits))
+    visit.deeds = [{"method": one.op.upper(), "right": _rights(one.op)[0], "key": one.key} for one in written]
+    if (access := visit.service.access) is not None:
+        for one, (key, edit) in zip(written, edits, strict=True):
+            for right in _rights(one.op):
+                access.demand(visit.caller, right, key, edit.fence)
+    return edits, places
+
+
+def _edit(visit: Visit, written: _Comparison | _Operation, place: Members) -> tuple[bytes, Edit]:
+    try:
+        return validation.key(written.key.encode()), written.edit(visit.value_bytes_max)
+    except KvstoreError as refusal:
+        raise Problem(refusal.code, refusal.detail, **refusal.fields, **place) from None
+
+
+def _rights(op: str) -> tuple[Right, ...]:
+    if op in ("compare", "get"):
+        return (Right.READ,)
+    return (Right.WRITE, Right.READ) if op in ("incr", "getset") else (Right.WRITE,)

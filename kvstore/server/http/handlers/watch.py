@@ -1,0 +1,260 @@
+"""GET /v1/watch: server-sent events (WHATWG HTML, section 9.2).
+
+The request is over with the head of its answer. What follows counts neither among the requests under way nor among the
+connections. An event is encoded once for all, and streams are written to in turns, between which others are served.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from typing import cast
+
+import msgspec
+from aiohttp import HttpVersion11
+
+from kvstore.api.paths import value_members
+from kvstore.cluster.watching.events import Blind, Event
+from kvstore.cluster.watching.service import Watch
+from kvstore.server.auth.rights import Right
+from kvstore.server.http.connection import Connection, waiting_client
+from kvstore.server.http.dispatch import Visit
+from kvstore.server.http.event_source import STREAM_HEADERS
+from kvstore.server.http.guard import shared_with_origin
+from kvstore.server.http.responses import Answer, Problem, overloaded
+from kvstore.storage.ballot import version_text
+
+WATCHERS_MAX = 20_000
+LOOK_S = 0.5
+"""So often each stream's token and reader are looked at."""
+QUIET_LOOKS = 4
+"""After so many without an event it is sent a sign of life."""
+BACKLOG_BYTES_MAX, BURST_BYTES_MAX = 1024 * 1024, 32 * 1024 * 1024
+"""What may wait for a reader: at more than SLOW_LOOKS looks in a row, and for a moment."""
+SLOW_LOOKS = 2
+CHUNK_BYTES = 64 * 1024
+STREAMS_A_TURN = 100
+ROOM_S = 0.02
+"""So often it is seen whether who catches up has read."""
+STOPPING, TOO_SLOW = "this node is stopping", "events came faster than they were read, and were dropped"
+
+
+class Streams:
+    """All of one node."""
+
+    def __init__(self, count_max: int) -> None:
+        self._count_max = min(count_max, WATCHERS_MAX)
+        self.open: dict[Stream, None] = {}
+        self.events = self.resets = 0
+        self._is_stopping = False
+        self._looking: asyncio.Task[None] | None = None
+        self._due: deque[Stream] = deque()
+        self._event: Event | None = None
+        self._encoded: dict[bool, bytes] = {}
+        """The last event, with its value and without."""
+
+    async def serve(self, visit: Visit) -> Answer:
+        """GET and HEAD."""
+        if visit.head.method == "HEAD":
+            return Answer(200, STREAM_HEADERS, b"")
+        if len(self.open) >= self._count_max:
+            raise overloaded(f"{self._count_max:,} watch at this node already, which is all it can take. Ask another.")
+        stream, service = Stream(self, visit), visit.service
+        self.open[stream] = None
+        self._looking = service.tasks.keep_running(self._looking, self._look, "look after watchers")
+        service.overload.beginning_watches += 1
+        try:
+            if self._is_stopping:
+                raise Blind(STOPPING)
+            await stream.begin()
+        except Blind as blind:
+            detail = f"Nothing can be watched here now: {blind}. Ask another node."
+            raise Problem("quorum-unavailable", detail, close=True) from None
+        finally:
+            service.overload.beginning_watches -= 1
+            if stream.watch is None:
+                del self.open[stream]
+        return stream
+
+    def stop(self) -> None:
+        """Sends all watchers elsewhere."""
+        self._is_stopping = True
+        for stream in self.open:
+            stream.end(STOPPING)
+
+    def encoded(self, event: Event, values: bool) -> bytes:
+        """As it stands in a stream."""
+        if event is not self._event:
+            self._event, self._encoded = event, {}
+        if values not in self._encoded:
+            record = event.record
+            data = {"key": event.key.decode(), "kind": event.kind, "version": version_text(record.origin)}
+            if values and record.value is not None:
+                data |= {"content_type": record.content_type, **value_members(record.value)}
+            self._encoded[values] = b"id: %b\ndata: %b\n\n" % (event.id.encode(), msgspec.json.encode(data))
+        return self._encoded[values]
+
+    def flush_soon(self, stream: Stream) -> None:
+        """When it is its turn."""
+        if not stream.is_due:
+            if not self._due:
+                asyncio.get_running_loop().call_soon(self._flush_some)
+            stream.is_due = True
+            self._due.append(stream)
+
+    def _flush_some(self) -> None:
+        some = [self._due.popleft() for _ in range(min(STREAMS_A_TURN, len(self._due)))]
+        if self._due:
+            asyncio.get_running_loop().call_soon(self._flush_some)
+        for stream in some:
+            stream.is_due = False
+            stream.flush()
+
+    async def _look(self) -> None:
+        while self.open:
+            await asyncio.sleep(LOOK_S)
+            for stream in self.open:
+                stream.look()
+
+
+class Stream(Answer):
+    """An answer without an end, and the Watcher whose events it bears."""
+
+    def __init__(self, streams: Streams, visit: Visit) -> None:
+        super().__init__(200, STREAM_HEADERS + shared_with_origin(visit.head), b"")
+        self._streams, self._visit, self.keep_alive = streams, visit, False
+        self._connection = cast(Connection, visit.request.protocol)
+        self.wants_values, self._is_chunked = visit.choice.values, visit.head.version == HttpVersion11
+        self._sees_all = visit.caller.name is None
+        self.watch: Watch | None = None
+        self.is_due = self._is_flowing = self._was_reset = self._resumes = False
+        self._backlog: deque[bytes] = deque()
+        self._backlog_bytes = self._quiet_looks = self._slow_looks = 0
+        self._why_reset: str | None = None
+        """Until he is told of it, events are dropped: he will read anew."""
+        self._why_ended: str | None = None
+        self._ended = asyncio.Event()
+
+    async def begin(self) -> None:
+        """From now on events are kept for it. Raises Blind."""
+        visit, choice = self._visit, self._visit.choice
+        self._connection.become_stream(lambda: self._streams.flush_soon(self))
+        after = visit.head.headers.get("Last-Event-ID") or choice.after
+        self._resumes = bool(after)
+        self.watch = await visit.service.backend.watch(choice.prefix.encode(), after, self, choice.timeout_s)
+        self._keep(f"retry: 500\nid: {self.watch.id()}\n\n".encode())
+
+    async def write_eof(self) -> None:
+        """See Answer."""
+        assert self.watch is not None
+        try:
+            with waiting_client(self._connection, waits=True) as client:
+                client.when_gone(lambda: self.end("its client has gone"))
+                framing = "Transfer-Encoding: chunked\r\n" if self._is_chunked else ""
+                self._write(
+                    f"HTTP/1.1 200 OK\r\n{self.headers}{framing}Connection: close\r\n{self.common}\r\n".encode()
+                )
+                self._is_flowing = True
+                self.flush()
+                await self._until_ended(self.watch)
+            self._send(f": ended: {self._why_ended}\n\n".encode())
+            self._send(b"")
+        finally:
+            self.watch.close()
+            self.watch = None
+            del self._streams.open[self]
+            self._connection.end_stream()
+
+    async def _until_ended(self, watch: Watch) -> None:
+        try:
+            await watch.catch_up(self._has_room)
+            if self._resumes:  # its next id tells the reader that it has caught up: at the next look
+                self._quiet_looks = QUIET_LOOKS - 1
+        except Blind as blind:
+            self.end(str(blind))
+        await self._ended.wait()
+
+    async def _has_room(self) -> bool:
+        while self._why_ended is None and not self._was_reset:
+            if self._backlog_bytes < CHUNK_BYTES:
+                return True
+            await asyncio.sleep(ROOM_S)
+        return False
+
+    # -- Watcher -----------------------------------------------------------------------------------------------------
+
+    def tell(self, event: Event) -> None:
+        """See Watcher."""
+        if self._why_reset is None and (self._sees_all or self._visit.caller.rights.allow(Right.READ, event.key)):
+            if self._backlog_bytes > BURST_BYTES_MAX:
+                self.reset(TOO_SLOW)
+            else:
+                self._streams.events += 1
+                self._keep(self._streams.encoded(event, self.wants_values))
+
+    def reset(self, reason: str) -> None:
+        """See Watcher."""
+        self._streams.resets += 1
+        self._backlog.clear()
+        self._backlog_bytes, self._why_reset, self._was_reset = 0, reason, True
+        self._streams.flush_soon(self)
+
+    def end(self, reason: str) -> None:
+        """See Watcher."""
+        self._why_ended = self._why_ended or reason
+        self._ended.set()
+
+    # -- the wire ----------------------------------------------------------------------------------------------------
+
+    def look(self) -> None:
+        """At its token, at how its reader keeps up, and at how long it has been quiet."""
+        try:
+            self._visit.confirm_caller()
+        except Problem:
+            self.end("the token is not valid any more, or this node can't confirm that it is")
+        self._slow_looks = self._slow_looks + 1 if self._backlog_bytes > BACKLOG_BYTES_MAX else 0
+        self._quiet_looks += 1
+        if self._slow_looks > SLOW_LOOKS:
+            self.reset(TOO_SLOW)
+        elif self._quiet_looks >= QUIET_LOOKS:
+            self._streams.flush_soon(self)
+
+    def flush(self) -> None:
+        """Sends some of what waits, if its reader has room."""
+        if self.watch is None or not self._is_flowing or self._why_ended or self._connection.writing_paused:
+            return
+        if self._why_reset is not None:
+            data = msgspec.json.encode({"kind": "reset", "detail": f"Read the prefix anew: {self._why_reset}."})
+            self._why_reset = None
+            self._send(b"event: reset\nid: %b\ndata: %b\n\n" % (self.watch.id().encode(), data))
+        elif self._backlog:
+            some, size = [], 0
+            while self._backlog and size < CHUNK_BYTES:
+                some.append(self._backlog.popleft())
+                size += len(some[-1])
+            self._backlog_bytes -= size
+            self._send(b"".join(some))
+            if self._backlog:
+                self._streams.flush_soon(self)
+        elif self._quiet_looks >= QUIET_LOOKS:
+            # A browser hides comments from its page, so a page has to ask for an event.
+            alive = 'event: alive\ndata: {"kind":"alive"}' if self._visit.choice.heartbeat else ": alive"
+            self._send(f"{alive}\nid: {self.watch.id()}\n\n".encode())
+
+    def _keep(self, data: bytes) -> None:
+        self._backlog.append(data)
+        self._backlog_bytes += len(data)
+        self._streams.flush_soon(self)
+
+    def _send(self, data: bytes) -> None:
+        self._quiet_looks = 0
+        if self._is_chunked and len(data) > 2 * CHUNK_BYTES:  # all streams share one copy of a large event
+            for piece in (b"%x\r\n" % len(data), data, b"\r\n"):
+                self._write(piece)
+        else:
+            self._write(b"%x\r\n%b\r\n" % (len(data), data) if self._is_chunked else data)
+
+    def _write(self, data: bytes) -> None:
+        transport = self._connection.transport
+        if transport is not None and not transport.is_closing():
+            transport.write(data)

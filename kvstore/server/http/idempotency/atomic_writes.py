@@ -1,0 +1,61 @@
+"""Compares an atomic write with its idempotency record, which is the verdict of the transaction that ran it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+
+from kvstore.api.idempotency import legacy
+from kvstore.api.idempotency.fingerprints import Fingerprints, Match, cannot_compare, of_edits
+from kvstore.cluster.model.operations import Edit
+from kvstore.cluster.protocol.intents import Applied, decision_of
+from kvstore.cluster.transactions.outcomes import Ended, NameReused
+from kvstore.server.http.conditions import Preconditions
+from kvstore.server.http.dispatch import Visit
+from kvstore.server.http.idempotency import batches
+from kvstore.server.http.idempotency.replays import NoRecord, read_record
+from kvstore.server.http.responses import Problem, reused
+
+Edits = Sequence[tuple[bytes, Edit]]
+
+
+def fingerprints_of_write(visit: Visit, key: bytes, edit: Edit, headers: Preconditions | None) -> Fingerprints | None:
+    """Fingerprint a single-key write; return None if it has no idempotency key."""
+    conditions = None if headers is None else (headers.match, headers.unmodified_since_s, headers.none_match)
+    return _fingerprints(visit, [(key, edit)], conditions, partial(legacy.cluster_write, key, edit, conditions))
+
+
+def fingerprints_of_transaction(visit: Visit, edits: Edits) -> Fingerprints | None:
+    """Fingerprint a transaction; return None if it has no idempotency key."""
+    return _fingerprints(visit, edits, None, partial(legacy.cluster_transaction, edits))
+
+
+def _fingerprints(
+    visit: Visit, edits: Edits, conditions: legacy.Preconditions | None, at_limit: Callable[[int], bytes]
+) -> Fingerprints | None:
+    if not batches.has_key(visit):
+        return None
+    own, limits = at_limit(visit.service.value_bytes_max), legacy.value_limits(edits)
+    return Fingerprints(of_edits(edits, conditions), own, lambda: map(at_limit, limits), is_exhaustive=not limits)
+
+
+async def read(visit: Visit, first_key: bytes) -> NameReused:
+    """Read the verdict without locking any key. Raises NoRecord or Unreadable."""
+    found = await read_record(visit, batches.once_of(visit).register(first_key, visit.service.view.topology.partitions))
+    if (verdict := decision_of(found.record).verdict) is None:  # the register lists only aborted attempts
+        raise NoRecord
+    visit.has_record = True
+    return NameReused(verdict, found.replicas)
+
+
+def replay(visit: Visit, found: NameReused, request: Fingerprints, edit_count: int) -> Ended:
+    """Return the recorded outcome if the verdict belongs to this request. Raises Problem otherwise."""
+    verdict, answer = found.verdict, found.verdict.answer
+    visit.has_record = visit.is_compared = True
+    match = request.match(verdict.versioned_fingerprint, verdict.fingerprint)
+    if match is Match.SAME:
+        return Ended(answer, found.replicas, is_replay=True)
+    if match is Match.UNSURE and isinstance(answer, Applied) and len(answer.results) == edit_count:
+        error = cannot_compare()
+        raise Problem(error.code, error.detail, outcome="unknown")
+    raise reused()

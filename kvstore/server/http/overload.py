@@ -1,0 +1,432 @@
+"""Overload: what a node does when more is asked of it than it can do in time.
+
+What is bounded: connections (`connections_max`; idle ones make room), requests under way (`requests_in_flight_max`),
+and the bytes of their bodies (`body_bytes_in_flight_max`). Below that, of each kind of request as many are let in as
+wait no longer than a fifth of a second, or a second where each is long by itself. That is told from how long those
+before them took: cluster/admission/controller.py. Who waits for a lock is under way for minutes, does nothing, and is
+counted apart.
+
+Who is refused, in this order: nobody who watches the node, keeps a lock or gives one back; who finds too many under
+way; who would wait too long among those of his kind; who asks for something strong and would miss his deadline, for
+what is given up halfway has cost three nodes their work, and may be applied; who writes a key whose primary has just
+said that too many wait there; whose large body finds no room.
+
+What he is told: 503 `overloaded`, before anything is done, and in Retry-After how long those of his kind take now. A
+client that is well behaved hears it at once. Some hundred that come back as soon as they are refused would keep a node
+busy with nothing but refusing them, so theirs are held for a moment; those who come at their own pace would only open
+more connections for it. Which kind they are is found out (Holding).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+from collections import Counter, deque
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from enum import Enum, auto
+from functools import lru_cache
+
+from kvstore.cluster.admission.controller import Admission
+from kvstore.cluster.model.consistency import Level
+from kvstore.server.http.bodies import Bodies
+from kvstore.server.http.parameters import Choice
+from kvstore.server.http.responses import Answer, Problem, overloaded, render
+
+VITAL = "vital"
+"""The kind of requests that are never refused."""
+NODE = "node"
+"""The kind of pages about the node and its cluster: there are few of them."""
+LONG_TARGET_S = 1.0
+"""The wait that is kept by pages and batches, which are up to a thousand operations each."""
+WAITERS_MAX = 10_000
+"""Who waits costs its connection and some kilobytes. Beyond this the last in line would wait longer than anyone may."""
+WAITERS_SHARE = 0.75
+"""The share of a node's connections that may wait for locks. Were all of them to, no holder could get in to release."""
+DETAIL = (
+    "More is asked of this node than it can do in good time; nothing was done. Try again after Retry-After, and after "
+    "a longer pause each time, or ask another node."
+)
+_ID = b"|request id|"
+
+
+class TooMuch(Exception):
+    """There is too much to do for one more request of its kind."""
+
+    def __init__(self, wait_s: float = 0.0, admission: Admission | None = None) -> None:
+        """wait_s: how long those of its kind take. admission: that of its kind, where that is full."""
+        super().__init__()
+        self.wait_s, self.admission = wait_s, admission
+
+    def answer(self, method: str, receipt: str, request_id: str) -> Answer:
+        """What is told, with this KV-Receipt, if any."""
+        answer = _rendered(method, max(1, math.ceil(self.wait_s)), receipt)
+        return Answer(answer.status, answer.headers, answer.body.replace(_ID, request_id.encode("ascii")))
+
+
+@lru_cache(64)
+def _rendered(method: str, wait_s: int, receipt: str) -> Answer:
+    """There are the most of these when there is least time for them, so each is rendered once: all that changes is the
+    request's id, which needs no escape in JSON."""
+    problem = overloaded(DETAIL, float(wait_s))
+    problem.told = receipt
+    return render(problem, method, _ID.decode())
+
+
+class Overload:
+    """Lets requests in, or not."""
+
+    def __init__(
+        self,
+        requests_max: int,
+        connections_max: int,
+        bodies: Bodies,
+        opened: Callable[[], int],
+    ) -> None:
+        """opened: how many connections there ever were."""
+        self._requests_max = requests_max
+        self.lag = LoopLag()
+        self.reads = Admission(lag_s=self._lag_s)
+        self.writes = Admission(
+            lag_s=self._lag_s, bytes_in_flight=lambda: bodies.bytes_in_flight + bodies.bytes_to_come
+        )
+        bodies.bytes_limit = lambda: self.writes.bytes_limit
+        self.locks = Admission(lag_s=self._lag_s)
+        self.kinds: Mapping[str, Admission] = {
+            "read": self.reads,
+            "write": self.writes,
+            "lock": self.locks,
+            "page": Admission(target_s=LONG_TARGET_S, lag_s=self._lag_s),
+            "batch": Admission(target_s=LONG_TARGET_S, lag_s=self._lag_s),
+        }
+        """What is long for one is short for another."""
+        self.waiters = Waiters(min(WAITERS_MAX, int(connections_max * WAITERS_SHARE)), self.locks)
+        self.beginning_watches = 0
+        self.holding = Holding(opened)
+        self.hot_keys = HotKeys()
+        self.refused = Counter(slow=0, full=0, deadline=0, key=0)
+        """Requests, by what stood against them."""
+
+    def _lag_s(self) -> float:
+        return self.lag.lag_s
+
+    def at_work(self, in_flight: int) -> int:
+        """Of so many requests under way, those that don't only wait for a lock or a watch, or with their refusal."""
+        return in_flight - self.waiters.count - self.holding.held - self.beginning_watches
+
+    def let_in(self, kind: str, in_flight: int, now_s: float) -> Admission | None:
+        """Where to count one more request; None where it counts nowhere. in_flight: with it. Raises TooMuch."""
+        if kind == VITAL:
+            return None
+        if self.at_work(in_flight) > self._requests_max:
+            self.refused["full"] += 1
+            raise TooMuch
+        admission = self.kinds.get(kind)
+        if admission is None:
+            return None
+        if admission.is_full(now_s):
+            self.refused["slow"] += 1
+            raise TooMuch(admission.expected_s(), admission)
+        return admission
+
+    def check_key(self, key: bytes, now_s: float) -> None:
+        """Of a plain write: raises TooMuch where too many wait at its key."""
+        if wait_s := self.hot_keys.wait_s(key, now_s):
+            self.refused["key"] += 1
+            raise TooMuch(wait_s)
+
+    def check_deadline(self, admission: Admission, choice: Choice) -> None:
+        """Of a strong request for a key: raises TooMuch where it would probably miss it."""
+        if admission not in (self.reads, self.writes) or choice.level is not Level.STRONG:
+            return
+        if not self.is_in_time(admission, choice.timeout_s):
+            raise TooMuch(admission.expected_s())
+
+    def is_in_time(self, admission: Admission, timeout_s: float, count: int = 1) -> bool:
+        """Whether so many strong requests are likely to end in that time; counts them as refused where not."""
+        if admission.can_make(timeout_s):
+            return True
+        self.refused["deadline"] += count
+        return False
+
+    def refuses_again(self, admission: Admission, now_s: float) -> bool:
+        """Whether one more of a kind that was full is refused at once, too; counts it if so."""
+        if self.holding.hold_s or not admission.is_full(now_s):
+            return False
+        self.refused["slow"] += 1
+        self.holding.refused(now_s)
+        return True
+
+
+HOT_S, HOT_SHARE = 0.05, 0.25
+"""How long a key is taken for hot by its primary's word, and of the wait there: so its line is never empty for that."""
+HOT_KEYS_MAX = 1_000
+
+
+class HotKeys:
+    """Keys at which too many writes wait. Their primary would drown in refusing what all nodes hand on to it."""
+
+    def __init__(self) -> None:
+        self._waits: dict[bytes, tuple[float, float]] = {}
+        """Until when it is believed, and how long the wait was."""
+
+    def told(self, key: bytes, wait_s: float, timeout_s: float) -> None:
+        """The primary has refused a plain write, for it would have waited so long."""
+        if wait_s >= timeout_s:
+            return  # too long for this one
+        if len(self._waits) >= HOT_KEYS_MAX:
+            self._waits.clear()
+        self._waits[key] = asyncio.get_running_loop().time() + min(HOT_S, HOT_SHARE * wait_s), wait_s
+
+    def wait_s(self, key: bytes, now_s: float) -> float:
+        """How long a write would wait, where that is known to be too long; else 0."""
+        if not self._waits or (found := self._waits.get(key)) is None:
+            return 0.0
+        until_s, wait_s = found
+        if now_s < until_s:
+            return wait_s
+        del self._waits[key]
+        return 0.0
+
+
+class Waiters:
+    """Those who wait for a lock here, and whether one more may."""
+
+    def __init__(self, count_max: int, admission: Admission) -> None:
+        """admission: of requests about locks, of which who waits is none that is under way."""
+        self.count_max, self._admission = count_max, admission
+        self.is_stopping = False
+        """From then on nobody may wait here."""
+        self.count = 0
+
+    @contextmanager
+    def place(self) -> Iterator[None]:
+        """One place to wait, for as long as the block lasts. Raises Problem quorum-unavailable or overloaded."""
+        if self.is_stopping:
+            detail = "This node is stopping, and nobody can wait here any more; nothing was done. Ask another node."
+            raise Problem("quorum-unavailable", detail, outcome="not-applied")
+        if self.count >= self.count_max:
+            raise overloaded(f"{self.count_max:,} wait for locks at this node already; nothing was done. Ask another.")
+        self._count(1)
+        try:
+            yield
+        finally:
+            self._count(-1)
+
+    def _count(self, more: int) -> None:
+        self.count += more
+        self._admission.in_flight -= more
+
+
+WINDOW_S = 0.1
+"""Counts are looked at so often, or once in a hold, where that is longer: those who are held come in waves."""
+WATCH_S, WATCH_AGAIN_S = 1.0, 0.2
+MANY = 3.0
+"""So many refusals for each answer, for so long (the shorter time where it has helped), and it is tried. Twice the load
+makes two, or four where its clients share the machine with the nodes."""
+SHARE = 2.0
+"""So many are left for each answer where holding helps."""
+FREE_PER_S = 500.0
+"""So many are none too many: they cost nobody anything."""
+TRIAL_HOLD_S = 0.2
+"""How long refusals are held on trial, at first."""
+SKIPPED_S = 0.1
+"""Of a trial, beside one hold: first come those who were refused before it."""
+COUNTED_HOLDS = 2
+"""So long is counted what comes: they come in waves."""
+HELPS = 0.6
+"""Of the refusals before it, what may come in a trial that has shown that holding helps."""
+HOLD_S_MIN, HOLD_S_MAX = 0.01, 0.4
+"""The longest is less than the patience of common clients by half."""
+LONGER, SHORTER = 1.5, 0.95
+"""From one window to the next."""
+VAIN_WINDOWS = 8
+"""So many in a row in which as many came as the trial would not have passed, and it is no help any more."""
+OPENED_PER_S_MAX = 500.0
+"""Connections that may be opened while refusals are held: new clients come all the time."""
+AGAIN_S, AGAIN_S_MAX = 5.0, 20.0
+"""Between two trials; twice as long after each that was in vain, for one of them costs those who come at their own pace
+thousands of connections."""
+LOOK_S = 0.05
+"""How often a trial is looked at."""
+STALE_S = 1.0
+"""A window that ended so long ago says that nobody was refused since."""
+
+
+class _Stage(Enum):
+    AT_ONCE = auto()
+    TRIAL = auto()
+    HOLDING = auto()
+
+
+class _Counts:
+    """What came in some time."""
+
+    __slots__ = ("answers", "refusals", "seconds")
+
+    def __init__(self) -> None:
+        self.refusals = self.answers = 0
+        self.seconds = 0.0
+
+    def add(self, other: _Counts) -> None:
+        self.refusals += other.refusals
+        self.answers += other.answers
+        self.seconds += other.seconds
+
+    @property
+    def refusals_per_s(self) -> float:
+        return self.refusals / self.seconds
+
+    def are_many(self, share: float) -> bool:
+        """Whether there were more refusals than that for each answer."""
+        return self.refusals > max(FREE_PER_S * self.seconds, share * self.answers)
+
+
+class Holding:
+    """How long a refusal is held. Pure; times are of one monotonic clock, in seconds.
+
+    Where there are several times as many refusals as answers, they are held on trial. Where fewer come then, holding
+    goes on, for as long as there are too many; where not, the longest hold is tried, too: very many clients come often
+    even so. Where that is in vain, or where connections are opened meanwhile, it ends, and is tried again some seconds
+    later, after a longer time each time.
+    """
+
+    __slots__ = ("_again_s", "_before_per_s", "_counts", "_ends_s", "_opened", "_opened_so_far", "_pause_s", "_stage",
+                 "_sum", "_vain", "_watch_s", "held", "hold_s")  # fmt: skip
+
+    def __init__(self, opened: Callable[[], int]) -> None:
+        """opened: how many connections were ever opened."""
+        self._opened_so_far, self._opened = opened, 0
+        self._ends_s = self._again_s = float("-inf")
+        self._counts = _Counts()
+        """Of this window."""
+        self._watch_s, self._pause_s = WATCH_S, AGAIN_S
+        self._before_per_s = 0.0
+        """Refusals before the trial."""
+        self.held = 0
+        """Refusals that wait now; counted by whoever lets them."""
+        self.hold_s = 0.0
+        self._enter(_Stage.AT_ONCE, 0.0)
+
+    def refused(self, now_s: float) -> float:
+        """One more is refused: how long that one is held."""
+        if now_s >= self._ends_s:
+            self._close(now_s)
+        self._counts.refusals += 1
+        return self.hold_s
+
+    def answered(self) -> None:
+        """One was done, or failed in its own way."""
+        self._counts.answers += 1
+
+    def _enter(self, stage: _Stage, hold_s: float) -> None:
+        self._stage, self.hold_s = stage, hold_s
+        self._sum, self._vain = _Counts(), 0
+
+    @property
+    def _window_s(self) -> float:
+        return LOOK_S if self._stage is _Stage.TRIAL else max(WINDOW_S, self.hold_s)
+
+    def _close(self, now_s: float) -> None:
+        """The end of a window. The first refusal after its time ends it, so it may have been longer than others."""
+        counts, self._counts = self._counts, _Counts()
+        counts.seconds = now_s - self._ends_s + self._window_s
+        opened = self._opened_so_far() - self._opened
+        self._opened += opened
+        if now_s - self._ends_s > STALE_S:
+            self._pause_s = AGAIN_S
+            self._again_s = min(self._again_s, now_s + AGAIN_S)
+            self._enter(_Stage.AT_ONCE, 0.0)
+        elif self._stage is _Stage.AT_ONCE:
+            self._watch(counts, now_s)
+        elif opened > OPENED_PER_S_MAX * max(WINDOW_S, counts.seconds):
+            self._let_go(now_s)
+        elif self._stage is _Stage.TRIAL:
+            self._try(counts, now_s)
+        else:
+            self._adjust(counts, now_s)
+        self._ends_s = now_s + self._window_s
+
+    def _watch(self, counts: _Counts, now_s: float) -> None:
+        self._sum.add(counts)
+        if self._sum.seconds < self._watch_s:
+            return
+        if self._sum.are_many(MANY) and now_s >= self._again_s:
+            self._before_per_s = self._sum.refusals_per_s
+            self._begin_trial(TRIAL_HOLD_S)
+        else:
+            self._enter(_Stage.AT_ONCE, 0.0)
+
+    def _begin_trial(self, hold_s: float) -> None:
+        self._enter(_Stage.TRIAL, hold_s)
+        self._sum.seconds = -(SKIPPED_S + hold_s)
+
+    def _try(self, counts: _Counts, now_s: float) -> None:
+        if self._sum.seconds < 0:
+            self._sum.seconds = max(0.0, self._sum.seconds + counts.seconds)
+            return
+        self._sum.add(counts)
+        if self._sum.seconds < COUNTED_HOLDS * self.hold_s:
+            return
+        if self._sum.refusals_per_s <= HELPS * self._before_per_s:
+            self._watch_s, self._pause_s = WATCH_AGAIN_S, AGAIN_S
+            self._enter(_Stage.HOLDING, self.hold_s)
+        elif self.hold_s < HOLD_S_MAX:
+            self._begin_trial(HOLD_S_MAX)
+        else:
+            self._let_go(now_s)
+
+    def _adjust(self, counts: _Counts, now_s: float) -> None:
+        are_many, was_longest = counts.are_many(SHARE), self.hold_s == HOLD_S_MAX
+        is_vain = are_many and was_longest and counts.refusals_per_s > HELPS * self._before_per_s
+        self.hold_s = min(self.hold_s * LONGER, HOLD_S_MAX) if are_many else self.hold_s * SHORTER
+        self._vain = self._vain + 1 if is_vain else 0
+        if self._vain == VAIN_WINDOWS:
+            self._let_go(now_s)
+        elif self.hold_s < HOLD_S_MIN:
+            self._enter(_Stage.AT_ONCE, 0.0)
+
+    def _let_go(self, now_s: float) -> None:
+        """It does not help: refusals go out at once, for some time in any case."""
+        self._again_s, self._watch_s = now_s + self._pause_s, WATCH_S
+        self._pause_s = min(2 * self._pause_s, AGAIN_S_MAX)
+        self._enter(_Stage.AT_ONCE, 0.0)
+
+
+LAG_INTERVAL_S = 0.05
+LAGS_REMEMBERED = 5
+"""The middle one of so many counts: one long turn, or a process that was stopped, is over once it is noticed."""
+
+
+class LoopLag:
+    """How far the event loop is behind: a timer that should come every so often, and how late it does.
+
+    What clients send while the loop is behind lies in socket buffers, where nobody sees it; it has waited that long
+    when it begins.
+    """
+
+    def __init__(self) -> None:
+        self._late_s: deque[float] = deque(maxlen=LAGS_REMEMBERED)
+        self._timer: asyncio.TimerHandle | None = None
+        self._due_s = 0.0
+        self.lag_s = 0.0
+        """What the loop has been behind in the last quarter of a second."""
+        self.on_woken: Callable[[float], None] = lambda late_s: None
+
+    def start(self) -> None:
+        """Begins to watch."""
+        self._due_s = time.monotonic() + LAG_INTERVAL_S
+        self._timer = asyncio.get_running_loop().call_later(LAG_INTERVAL_S, self._woken)
+
+    def stop(self) -> None:
+        """Ends it."""
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+
+    def _woken(self) -> None:
+        self._late_s.append(max(0.0, time.monotonic() - self._due_s))
+        self.lag_s = sorted(self._late_s)[len(self._late_s) // 2]
+        self.on_woken(self._late_s[-1])
+        self.start()

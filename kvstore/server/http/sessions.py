@@ -1,0 +1,33 @@
+"""KV-Session: a request bears its session, and its answer the same with what it has added. See kvstore/api/sessions.py."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from kvstore.api.sessions import HEADER, Versions
+from kvstore.api.validation import bad
+from kvstore.server.http.dispatch import Visit
+
+
+def join(visit: Visit, key: bytes | None = None) -> None:
+    """Takes up the request's session, if it has one, and chooses as that demands for the key. Raises BadRequest."""
+    text, choice = visit.head.headers.get(HEADER), visit.choice
+    if text is None:
+        return
+    try:
+        session = visit.session = Versions(text)
+    except ValueError as wrong:
+        raise bad(HEADER, str(wrong)) from None
+    if key is not None:
+        version = session.reserve(key)
+        if version is None:
+            choice = choice.strengthened(visit.service.view.topology.majority)
+        visit.choice = replace(choice, at_least=max(choice.at_least, version or 0))
+
+
+def refuse(visit: Visit) -> None:
+    """For many keys at once, where to ignore it would break its promise. Raises BadRequest."""
+    if HEADER in visit.head.headers:
+        raise bad(
+            HEADER, "a session is for single keys and transactions; leave it out here, and ask at the strong level"
+        )

@@ -1,0 +1,185 @@
+"""Limits the bytes of values that the requests at this node work on at the same time.
+
+The size of a request says little about its cost. A delete makes each replica load the old value, and a transaction
+holds several copies of every value that it names. So a request first reserves the size of the values that it sends and
+of the stored values that it names. It waits in a queue until that much is free, and gets a 503 if the wait would leave
+it too little time. A request holds one reservation at most, so requests never wait for each other in a cycle.
+
+Requests for small values reserve nothing. When a size is not in memory, a few requests at a time assume the largest
+value, which spares them the lookup.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection, Iterable, Sequence
+from time import monotonic
+from typing import TYPE_CHECKING, cast
+
+from kvstore.api import limits
+from kvstore.api.size_limits import bytes_sent, check_transaction
+from kvstore.cluster.coordination.reading.sizes import Entries
+from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.model.operations import Edit, Failed, Get
+from kvstore.cluster.model.requests import Found, ReadRequest
+from kvstore.cluster.runtime.byte_pool import BytePool, Reservation
+from kvstore.cluster.transactions.outcomes import Once
+from kvstore.server.http.backend import Backend, outcome_of
+from kvstore.server.http.responses import Problem, overloaded
+from kvstore.storage.record import is_intent
+
+if TYPE_CHECKING:
+    from kvstore.server.http.dispatch import Visit
+
+BUDGET_BYTES = 16 << 20
+"""A node needs several times this much memory for the copies in messages, transactions and commits, and it also serves
+as a replica for the requests at other nodes."""
+ASSUMED_BYTES = 8 << 20
+"""A separate budget for the requests that assume the largest value."""
+SMALL_BYTES = 16 << 10
+"""A request that costs no more than this is limited only by the number of requests in flight."""
+WAIT_SHARE = 0.7
+"""The share of its timeout that a request may spend in the queue."""
+LOOKUP_SHARE = 0.25
+"""The share of its timeout that a request may spend to look up sizes."""
+SEND_CHECKS, SEND_CHECK_S = 100, 0.01
+NO_WAIT_S = 0.01
+"""A shorter wait is not taken off the timeout."""
+
+Sizes = dict[bytes, int]
+Edits = Sequence[tuple[bytes, Edit]]
+
+
+class ValueBudget:
+    """The budget of one node. A reservation is released when its request ends, or makes another reservation."""
+
+    def __init__(self, backend: Backend, value_bytes_max: int) -> None:
+        self._backend, self._value_bytes_max = backend, value_bytes_max
+        self._pool, self._assumed = BytePool(BUDGET_BYTES), BytePool(ASSUMED_BYTES)
+
+    def try_reserve(self, visit: Visit, key: bytes, sent: int = 0) -> bool:
+        """Reserve for a request on one key if that needs no wait. Return whether the request may start."""
+        stored = self._backend.known_size(key)
+        if stored is None:
+            return self._try(visit, sent, unknown_keys=1)
+        return stored + sent <= SMALL_BYTES or self._try(visit, stored + sent, unknown_keys=0)
+
+    def _try(self, visit: Visit, size: int, unknown_keys: int) -> bool:
+        if not unknown_keys:
+            reservation = self._pool.try_reserve(size)
+        elif size <= SMALL_BYTES and (unknown_keys == 1 or unknown_keys * self._value_bytes_max <= ASSUMED_BYTES):
+            reservation = self._assumed.try_reserve(unknown_keys * self._value_bytes_max)
+        else:
+            return False
+        if reservation is not None:
+            visit.hold(reservation)
+        return reservation is not None
+
+    async def reserve_key(self, visit: Visit, key: bytes, sent: int = 0) -> float:
+        """Reserve for a request on one key. Return the seconds that are left of its timeout. Raises Problem."""
+        if self.try_reserve(visit, key, sent):
+            return visit.choice.timeout_s
+        began_s = monotonic()
+        return await self.reserve(visit, sent + (await self._sizes(visit, (key,)))[key], began_s)
+
+    async def reserve_batch(self, visit: Visit, keys: Sequence[bytes], sent: int) -> tuple[Sizes, float]:
+        """Reserve for operations on these keys. Return the sizes of their values, and the seconds that are left."""
+        began_s = monotonic()
+        sizes = await self._sizes(visit, keys, quorum=self._value_bytes_max > limits.VALUE_BYTES_MAX and len(keys) > 1)
+        return sizes, await self.reserve(visit, sent + sum(map(sizes.__getitem__, keys)), began_s)
+
+    async def reserve_transaction(self, visit: Visit, edits: Edits, once: Once | None) -> tuple[Failed | None, float]:
+        """Reserve for a transaction. Return the edit that exceeds a size limit, if any, and the seconds left."""
+        began_s, sent = monotonic(), bytes_sent(edit for _, edit in edits)
+        if once is not None and any(edit.action == Get() or getattr(edit.action, "tells_old", 0) for _, edit in edits):
+            # A retry loads the values that were recorded with the first response, even if the keys are gone by now.
+            record = once.register(min(key for key, _ in edits), visit.service.view.topology.partitions)
+            sent += (await self._sizes(visit, (record,)))[record]
+        if len(edits) == 1:
+            return None, await self.reserve_key(visit, edits[0][0], sent)
+        known = {key: self._backend.known_size(key) for key, _ in edits}
+        may_exceed = isinstance(check_transaction(edits, lambda _: self._value_bytes_max), Failed)
+        unknown = list(known.values()).count(None)
+        if unknown and not may_exceed and self._try(visit, sent + sum(filter(None, known.values())), unknown):
+            return None, visit.choice.timeout_s
+        sizes = await self._sizes(visit, known, quorum=may_exceed)
+        read = check_transaction(edits, sizes.__getitem__)
+        if isinstance(read, Failed):
+            sizes = await self._live_sizes(visit, known, began_s)
+            read = check_transaction(edits, sizes.__getitem__)
+        if isinstance(read, Failed):
+            return read, _left_s(visit, began_s)
+        return None, await self.reserve(visit, sent + max(read, sum(sizes.values())), began_s)
+
+    async def reserve(self, visit: Visit, size: int, began_s: float | None = None) -> float:
+        """Wait for so many bytes. Return the seconds that are left of the timeout, counted from began_s or from now.
+
+        Raises Problem overloaded.
+        """
+        visit.hold(None)
+        began_s = monotonic() if began_s is None else began_s
+        if size > SMALL_BYTES and not self._try(visit, size, unknown_keys=0):
+            try:
+                async with asyncio.timeout(began_s + WAIT_SHARE * visit.choice.timeout_s - monotonic()):
+                    visit.hold(await self._pool.reserve(size))
+            except TimeoutError:
+                raise _busy() from None
+        return _left_s(visit, began_s)
+
+    async def _sizes(self, visit: Visit, keys: Iterable[bytes], *, quorum: bool = False) -> Sizes:
+        """Return the bytes that replicas load for each key. For `quorum`, see ValueSizes.look_up."""
+        known_size, sizes, unknown = self._backend.known_size, {}, []
+        for key in keys:
+            sizes[key] = size = None if quorum else known_size(key)
+            if size is None:
+                unknown.append(key)
+        if unknown:
+            found = await self._look_up(visit, set(unknown), quorum=quorum)
+            sizes |= {key: found[key].size if key in found else 0 for key in unknown}
+        return cast(Sizes, sizes)
+
+    async def _live_sizes(self, visit: Visit, keys: Collection[bytes], began_s: float) -> Sizes:
+        """Return the sizes that a refusal may rest on: a majority confirms them, and expired values do not count."""
+        sizes, service = dict.fromkeys(keys, 0), visit.service
+        for key, entry in (await self._look_up(visit, keys, quorum=True)).items():
+            if not (is_intent(entry.record) or entry.record.is_expired(service.wall_ms())):
+                sizes[key] = entry.size
+            elif entry.size > SMALL_BYTES:
+                # A strong read waits for another transaction's intent, and replaces an expired value by a tombstone.
+                if monotonic() > began_s + WAIT_SHARE * visit.choice.timeout_s:
+                    raise _busy()
+                left_s = await self.reserve(visit, entry.size, began_s)
+                read = ReadRequest(key, Level.STRONG, service.view.topology.majority, left_s)
+                if not isinstance(found := await outcome_of(self._backend.begin_read, read), Found):
+                    raise _busy()
+                sizes[key] = 0 if found.record is None else len(found.record.value or b"")
+        return sizes
+
+    async def _look_up(self, visit: Visit, keys: Collection[bytes], *, quorum: bool) -> Entries:
+        return await self._backend.look_up_sizes(keys, LOOKUP_SHARE * visit.choice.timeout_s, quorum=quorum)
+
+
+def release_when_sent(
+    reservation: Reservation, transport: asyncio.WriteTransport, checks_left: int = SEND_CHECKS
+) -> None:
+    """Release the reservation of a large response once the client has read it, or has had a second to do so.
+
+    Otherwise the node would produce such responses faster than clients read them, and would have to disconnect those.
+    """
+
+    def check() -> None:
+        if checks_left and not transport.is_closing() and transport.get_write_buffer_size():
+            release_when_sent(reservation, transport, checks_left - 1)
+        else:
+            reservation.release()
+
+    asyncio.get_running_loop().call_later(SEND_CHECK_S, check)
+
+
+def _left_s(visit: Visit, began_s: float) -> float:
+    timeout_s, waited_s = visit.choice.timeout_s, monotonic() - began_s
+    return timeout_s if waited_s < NO_WAIT_S else max(timeout_s - waited_s, (1 - WAIT_SHARE) * timeout_s)
+
+
+def _busy() -> Problem:
+    return overloaded("This node is busy with requests for large values; nothing was done. Try again later.")

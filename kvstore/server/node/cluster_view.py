@@ -1,0 +1,160 @@
+"""What a node shows of the cluster: members, placement, fitness, convergence. Nothing here waits, or decides."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+from kvstore.cluster.link.transport import PeerTransport
+from kvstore.cluster.membership.health import WORDS, Bar
+from kvstore.cluster.membership.topology import Topology
+from kvstore.cluster.node import ClusterNode
+from kvstore.cluster.protocol.messages import REQUEST_LOG_PROTOCOL
+from kvstore.cluster.snapshots.restore_status import UNFINISHED
+from kvstore.server.config.node_config import NodeConfig
+from kvstore.server.http.backend import MemberState, MemberView
+from kvstore.server.node.membership_state import Standing
+
+MEETING_S = 1.5
+"""How long a node that has just started waits for all its peers before it calls itself ready: nodes that see
+different peers disagree on who is primary, and then strong writes of one key may duel instead of queueing."""
+OFFER_CHECK_MS = 200
+
+
+class NodeView:
+    """A ClusterView (kvstore/server/http/backend.py) of one running node."""
+
+    def __init__(
+        self,
+        config: NodeConfig,
+        standing: Standing,
+        cluster: ClusterNode,
+        transport: PeerTransport,
+        is_draining: Callable[[], bool],
+    ) -> None:
+        self._why_outside = standing.why_outside
+        self._membership, self._cluster, self._transport = standing.membership, cluster, transport
+        self._clock, self._is_draining = transport.home.clock, is_draining
+        self.slot, self.node_name, self.cluster_name = cluster.slot, config.name, config.cluster_name
+        self._met_by_s = float("inf")
+        self._offers_ids, self._offer_checked_ms = False, 0
+
+    def has_started(self) -> None:
+        """From now on the node meets its peers."""
+        self._met_by_s = self._clock.monotonic_s() + MEETING_S
+
+    @property
+    def topology(self) -> Topology:
+        """See ClusterView."""
+        return self._membership.topology
+
+    @property
+    def is_restore_unfinished(self) -> bool:
+        """See ClusterView."""
+        return self._cluster.restore_status.is_unfinished
+
+    def supports_request_ids(self) -> bool:
+        """See ClusterView."""
+        return not self._cluster.transactions.older_members(REQUEST_LOG_PROTOCOL)
+
+    def request_time_ms(self) -> int | None:
+        """See ClusterView. Every response asks for this, so the members are checked only a few times a second."""
+        cluster = self._cluster
+        now_ms = cluster.ballots.now_ms()
+        if abs(now_ms - self._offer_checked_ms) > OFFER_CHECK_MS:
+            protocols = [cluster.roster.protocols.get(slot, 0) for slot in self.topology.by_slot]
+            is_clock_right = not cluster.fitness.bars & Bar.BAD_CLOCK
+            self._offers_ids = is_clock_right and min(protocols, default=0) >= REQUEST_LOG_PROTOCOL
+            self._offer_checked_ms = now_ms if self._offers_ids else 0
+        return now_ms if self._offers_ids else None
+
+    @property
+    def members(self) -> Sequence[MemberView]:
+        """See ClusterView."""
+        return [self._view(slot) for slot in sorted(self.topology.by_slot)]
+
+    def _view(self, slot: int) -> MemberView:
+        member = self.topology.by_slot[slot]
+        identity = self._transport.home.identity() if slot == self.slot else self._transport.identities.get(slot)
+        return MemberView(
+            name=member.name,
+            slot=slot,
+            http=identity.http if identity is not None else None,
+            peer=member.peer,
+            zone=member.zone,
+            state=self._state(slot),
+            incarnation=identity.folder if identity is not None else None,
+            unfit=self._unfit(slot),
+            protocol=self._cluster.roster.protocols.get(slot),
+        )
+
+    def _state(self, slot: int) -> MemberState:
+        if slot == self.slot:
+            return "self"
+        if self._transport.is_alive(slot):
+            return "alive"
+        return "suspect" if self._transport.is_connected(slot) else "down"
+
+    def _unfit(self, slot: int) -> tuple[str, ...]:
+        cluster = self._cluster
+        if slot == self.slot:
+            return tuple(self._against_this_node())
+        seen = cluster.wall_watch.why_refuse(slot)
+        said = cluster.roster.bars.get(slot, Bar(0)) & ~(Bar.BAD_CLOCK if seen else Bar(0))
+        return (*(() if seen is None else (seen,)), *(WORDS[bar] for bar in said))
+
+    def _against_this_node(self) -> list[str]:
+        """What stands against its taking part; where anything does, also why others refuse it."""
+        if (outside := self._why_outside()) is not None:
+            return [outside]
+        reasons = list(self._cluster.fitness.reasons)
+        if reasons:
+            refusals = self._transport.refusals()
+            reasons += [f"refused by {', '.join(names)}: {reason}" for reason, names in refusals.items()]
+        return reasons
+
+    def primary(self, partition: int) -> str:
+        """See ClusterView."""
+        topology = self._membership.topology
+        slots = topology.replica_slots[partition]
+        slot = self._cluster.roster.primary_of(slots)
+        return topology.by_slot[slots[0] if slot is None else slot].name
+
+    @property
+    def convergence(self) -> dict[str, object]:
+        """See ClusterView."""
+        cluster, ledger = self._cluster, self._cluster.anti_entropy.ledger
+        standing, last_s = ledger.standing(), ledger.last_round_s
+        return {
+            "unfit": self._against_this_node(),
+            "hints": len(cluster.hints),
+            "hints_bytes": cluster.hints.size_bytes,
+            "hints_sole": cluster.hints.soles,
+            "kept_aside": len(cluster.merge_back),
+            "partitions_in_sync": standing.in_sync,
+            "partitions_differing": standing.differing,
+            "partitions_unchecked": standing.unchecked,
+            "anti_entropy_age_s": None if last_s is None else round(self._clock.monotonic_s() - last_s, 1),
+            "quarantined": len(cluster.replica.states.damaged),
+            "recovering_partitions": len(cluster.fitness.recovering),
+            "purge_held_back_by": sorted(set(cluster.floors.held_back_by.values())),
+        }
+
+    def unready(self) -> Sequence[str]:
+        """See ClusterView."""
+        reasons = self._against_this_node()
+        if self._is_draining():
+            reasons.append("this node is stopping and finishes what it has begun")
+        if self._why_outside() is not None:
+            return reasons
+        if self.is_restore_unfinished:
+            reasons.append(UNFINISHED)
+        if not self._membership.is_formed:
+            waiting = ", ".join(self._membership.unheard)
+            reasons.append(f"the first topology waits to hear in which zone these members stand: {waiting}")
+        members = self._membership.topology.members
+        missing = [member.name for member in members if not self._transport.is_connected(member.slot)]
+        if missing and self._clock.monotonic_s() < self._met_by_s:
+            reasons.append(f"this node has just started and meets its peers first: {', '.join(missing)}")
+        if not self._cluster.is_majority_visible():
+            reasons.append("no replica set has a majority that is alive as seen from this node")
+        return reasons

@@ -1,0 +1,156 @@
+"""Where a running node stands: it waits to be admitted, is a member, is leaving, or has left and may come again."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+
+from kvstore.api.addresses import Address
+from kvstore.cluster.link.handshake import PROTOCOL_VERSION, Identity
+from kvstore.cluster.link.tls import Tls
+from kvstore.cluster.membership.membership import FORMING, Membership
+from kvstore.cluster.membership.topology import Member, Topology, form
+from kvstore.cluster.protocol.messages import MOVING_PROTOCOL
+from kvstore.cluster.rebalancing.epoch_metadata import SLOT, facts_of, facts_of_admission
+from kvstore.cluster.runtime.tasks import Tasks, settle
+from kvstore.server.config.node_config import NodeConfig
+from kvstore.server.node.cluster_identity import CLUSTER, MEMBER, known_topology
+from kvstore.server.node.joining import Joining
+from kvstore.storage.engine import Batch, Engine, FolderUnusable
+from kvstore.storage.group_commit import GroupCommit
+
+OTHER_CLUSTER = "it belongs to another cluster"
+
+
+class Standing:
+    """One node's, from find() on."""
+
+    membership: Membership
+    slot: int
+    is_founding: bool
+    """Its folder is new, and it is one of the first members."""
+    is_joining: bool
+    """Its folder is new, and it has never been a member."""
+
+    def __init__(
+        self, config: NodeConfig, engine: Engine, commits: GroupCommit, tasks: Tasks, tls: Tls | None = None
+    ) -> None:
+        self._config, self._engine, self._commits, self._tasks = config, engine, commits, tasks
+        self._run, self._tls, self._joining = secrets.token_hex(8), tls, Joining(config, self.identity, tls)
+        self._ownership = {MEMBER: config.name.encode(), CLUSTER: config.cluster_name.encode()}
+        self._waiting: asyncio.Task[None] | None = None
+        self.is_serving = False
+        """Whether it takes requests of applications."""
+        self.admission: asyncio.Future[Topology] = asyncio.get_running_loop().create_future()
+        """The topology that has made a member of it. It has another slot then, and starts anew."""
+
+    async def find(self, place: str, now_ms: int, admitted_to: Topology | None) -> None:
+        """By its folder, else by its settings. admitted_to: the admission of its last start. Raises FolderUnusable."""
+        config, engine = self._config, self._engine
+        if admitted_to is not None:
+            facts = facts_of_admission(admitted_to, admitted_to.by_name[config.name].slot)
+            await engine.write(Batch(facts=self._ownership | facts))
+        known = await known_topology(config, engine, place, now_ms, self._ask_members)
+        self.is_joining, self.is_founding = known is None and bool(config.join), known is None and not config.join
+        topology, unheard = self._first() if known is None else (known, set())
+        self.membership = Membership(topology, unheard=unheard, on_formed=self._note)
+        self.slot = int(engine.facts.get(SLOT) or topology.by_name[config.name].slot)
+        if known is None and not unheard:
+            self._note(topology)
+        if known is not None and config.join and len(known.members) == 1 and not known.is_changed:
+            await self._refuse_if_apart()
+        self._look()
+
+    def _first(self) -> tuple[Topology, set[str]]:
+        """The topology of a new folder, and who has still to be heard before it may be acted under."""
+        config = self._config
+        if config.join:
+            alone = (Member(config.name, 0, config.reached_at.host, config.reached_at.port, config.zone),)
+            return Topology(config.cluster_name, FORMING, alone, config.replicas, config.partitions), {config.name}
+        zones = {member.name: member.zone for member in config.members} | {config.name: config.zone}
+        addresses = {member.name: (member.host, member.port) for member in config.members}
+        name, is_of_copies = config.cluster_name, config.new_cluster
+        topology = form(name, addresses, zones, config.replicas, config.partitions, is_of_copies=is_of_copies)
+        return topology, {name for name, zone in zones.items() if config.zone and not zone}
+
+    async def _ask_members(self, known: Topology, peers: list[Address]) -> Topology | str:
+        return await Joining(self._config, lambda: self.identity(known), self._tls).ask(peers)
+
+    async def _refuse_if_apart(self) -> None:
+        """Who was a cluster of one would go on as that, and its operator wait for it to join."""
+        told = await self._joining.ask_seeds()
+        if isinstance(told, str) and OTHER_CLUSTER in told:
+            raise FolderUnusable(
+                f"{self._config.data} belongs to a cluster of its own, whose keys can't be merged into another's. "
+                "Nothing was touched; to join, give this node an empty folder"
+            )
+
+    # -- what it says of itself --------------------------------------------------------------------------------
+
+    def topology(self) -> Topology:
+        """The newest that it knows."""
+        return self.membership.topology
+
+    def identity(self, topology: Topology | None = None) -> Identity:
+        """How it introduces itself."""
+        config, topology = self._config, topology or self.topology()
+        return Identity(
+            MOVING_PROTOCOL if topology.is_changed else PROTOCOL_VERSION,
+            topology.cluster_id,
+            config.name,
+            f"{self._engine.incarnation}.{self._run}",
+            topology.by_name.get(config.name, config).zone,
+            str(config.http),
+        )
+
+    @property
+    def is_member(self) -> bool:
+        """As far as it knows. Its slot may be another's, if it was admitted by a majority that was given up since."""
+        member = self.topology().by_name.get(self._config.name)
+        return not self.is_joining and member is not None and member.slot == self.slot
+
+    def why_outside(self) -> str | None:
+        """That it is no member, or soon none, in words."""
+        topology = self.topology()
+        if not self.is_member:
+            how = "is no member of a cluster" if self.is_joining else "was removed from its cluster, and may be stopped"
+            return f"this node {how}; {self._joining.state}"
+        return "this node is leaving its cluster" if topology.is_ending and self.slot in topology.leaving else None
+
+    def why_not_of(self, cluster: str) -> str | None:
+        """Why it can't speak for the cluster with that id or name."""
+        if not self.is_member or not self.membership.is_formed:
+            return "it is no member of a cluster itself"
+        if cluster not in (self.topology().cluster_id, self._config.cluster_name):
+            return f"{OTHER_CLUSTER}, called {self._config.cluster_name}; see --cluster-name"
+        return None
+
+    # -- when it changes ---------------------------------------------------------------------------------------
+
+    def keeps_slot_in(self, topology: Topology) -> bool:
+        """Whether it is in its slot there, or was. Not so a new folder among copies, which have kept their slots: that
+        takes it for its admission."""
+        name = self._config.name
+        if self.topology().is_changed or topology.name_of(self.slot) == name:
+            return True
+        if topology.is_changed and name in topology.by_name:
+            settle(self.admission, topology)
+        return False
+
+    def enter(self, topology: Topology) -> None:
+        """From now on it goes by this one."""
+        self.membership.enter(topology)
+        self._note(topology)
+
+    def _note(self, topology: Topology) -> None:
+        for fact in (self._ownership | facts_of(topology, self.slot)).items():
+            self._commits.set_fact(*fact)
+        self._look()
+
+    def _look(self) -> None:
+        self.is_serving = self.membership.is_formed and self.why_outside() is None
+        if not self.is_member and self._waiting is None:
+            self._waiting = self._tasks.spawn(self._wait(), "wait to be admitted")
+
+    async def _wait(self) -> None:
+        settle(self.admission, await self._joining.admitted(None if self.is_joining else self.topology()))

@@ -1,0 +1,101 @@
+"""Wait for what a machine may not have yet just after it boots: the right time, and DNS records for its own names."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import socket
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from functools import partial
+from typing import TypeVar
+
+import structlog
+
+from kvstore.cluster.link.resolver import Addresses, is_ip_address, resolve
+from kvstore.server.config.node_config import ConfigError, NodeConfig
+from kvstore.server.tls.files import NotYetValid, TlsFiles, files_by_port
+
+RETRY_S = 0.5
+REMIND_S = 30.0
+"""How often the log repeats what the node is waiting for."""
+T = TypeVar("T")
+log = structlog.get_logger()
+
+
+@dataclass(frozen=True, slots=True)
+class ListenAddresses:
+    """The IP addresses that the node's two ports listen on."""
+
+    http: Addresses
+    peer: Addresses
+
+
+class _NotYet(Exception):
+    """A prerequisite is missing. The message says which one, and what to check."""
+
+
+async def wait_for_prerequisites(config: NodeConfig) -> ListenAddresses:
+    """Wait, without a time limit, until the node's certificates are valid and its own host names resolve.
+
+    Raises ConfigError for a fault that waiting cannot cure.
+    """
+    for files in files_by_port(partial(getattr, config)).values():
+        await _retry(partial(_check_certificates, files))
+    peer_flag, peer = ("--peer-listen", config.peer_listen) if config.peer_listen else ("--peer", config.peer)
+    http_addresses = await _retry(partial(_local_addresses, "--http", config.http.host))
+    return ListenAddresses(http_addresses, await _retry(partial(_local_addresses, peer_flag, peer.host)))
+
+
+async def _retry(attempt: Callable[[], Awaitable[T]]) -> T:
+    now_s = asyncio.get_running_loop().time
+    logged, remind_at_s = "", 0.0
+    while True:
+        try:
+            return await attempt()
+        except _NotYet as missing:
+            if str(missing) != logged or now_s() >= remind_at_s:
+                logged, remind_at_s = str(missing), now_s() + REMIND_S
+                log.warning("the node is waiting to start", reason=logged)
+        await asyncio.sleep(RETRY_S)
+
+
+async def _check_certificates(files: TlsFiles) -> None:
+    from kvstore.server.tls.credentials import load  # noqa: PLC0415 - a node without TLS does not import cryptography
+
+    try:
+        load(files)
+    except NotYetValid as fault:
+        raise _NotYet(fault) from None
+    except ValueError as fault:
+        raise ConfigError([str(fault)]) from None
+
+
+async def _local_addresses(flag: str, host: str) -> Addresses:
+    """Return the addresses of the host that belong to this machine. An outdated DNS record may name none of them."""
+    if is_ip_address(host):
+        return (host,)
+    try:
+        addresses = await resolve(host)
+    except OSError as error:
+        raise _NotYet(
+            f"the host name {host} in {flag} does not resolve ({error}); check its spelling and DNS"
+        ) from None
+    except ValueError as error:
+        raise ConfigError([f"{host} in {flag} is not a valid host name: {error}"]) from None
+    if local := tuple(filter(_is_local, addresses)):
+        return local
+    raise _NotYet(
+        f"the host name {host} in {flag} resolves to {', '.join(addresses)}, which is not an address of this machine; "
+        "check its DNS record"
+    )
+
+
+def _is_local(address: str) -> bool:
+    try:
+        family, kind, _, _, any_port = socket.getaddrinfo(address, 0, type=socket.SOCK_STREAM)[0]
+        with socket.socket(family, kind) as probe:
+            probe.bind(any_port)
+    except OSError as error:
+        return error.errno not in (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)  # Listening will report any other error.
+    return True

@@ -1,0 +1,36 @@
+"""Asks all members for their figures, at once, over the peer link."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+
+from kvstore.api.stats_report import MemberStats, Report, State
+from kvstore.cluster.coordination.driver import Context
+from kvstore.cluster.link.transport import ask
+from kvstore.cluster.membership.topology import Member
+from kvstore.cluster.protocol.messages import INSPECTING_PROTOCOL, Lost
+from kvstore.cluster.protocol.stats_messages import AskStats, Figures, Stats
+from kvstore.server.stats.slow_node import judge
+
+ANSWER_S = 1.5
+"""A member that takes longer is silent."""
+
+
+async def survey(node: str, members: Sequence[Member], context: Context) -> Report:
+    """What this node finds within ANSWER_S."""
+    answers = await asyncio.gather(*(_ask(member.slot, context) for member in members))
+    found = [MemberStats(member.name, member.zone, *told) for member, told in zip(members, answers, strict=True)]
+    return Report(node, found, judge(found))
+
+
+async def _ask(slot: int, context: Context) -> tuple[State, Figures | None]:
+    if (protocol := context.roster.protocols.get(slot, 0)) < INSPECTING_PROTOCOL:
+        return "older" if protocol and context.transport.is_alive(slot) else "down", None
+    match await ask(context.transport, slot, AskStats(), ANSWER_S):
+        case Stats(figures):
+            return "ok", figures
+        case Lost(sent):
+            return "silent" if sent else "down", None
+        case _:
+            return "changing", None

@@ -1,0 +1,131 @@
+"""What a node measures of itself. Requests pay nothing for it: their counts are copied once a second."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections import defaultdict, deque
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from itertools import cycle
+from typing import NamedTuple
+
+from kvstore.cluster.membership.topology import Topology
+from kvstore.cluster.node import ClusterNode
+from kvstore.cluster.protocol.stats_messages import Figures, Times
+from kvstore.server.metrics import Metrics, Series, SeriesKey
+from kvstore.server.stats.windows import NOW_S, WINDOW_S, Samples, in_ms, traffic
+from kvstore.storage.engine import StorageError
+from kvstore.storage.group_commit import GroupCommit
+
+PULSES_S = (0.017, 0.041, 0.023, 0.037, 0.029)
+"""Uneven, so that no throttle keeps step with them."""
+PROBED = "disk_probed"
+"""The fact that is written only to time the disk."""
+PROBES, PROBING_S = 5, 0.4
+"""So many commits make a median; so long an answer waits for them."""
+
+
+class _Counts(NamedTuple):
+    at_s: float
+    cpu_s: float
+    requests: Mapping[SeriesKey, Series]
+
+
+class CommitTimer:
+    """A reusable context manager that times each commit."""
+
+    def __init__(self, now_s: Callable[[], float], samples: Samples, metrics: Metrics) -> None:
+        self._now_s = now_s
+        self._samples = samples
+        self._metrics = metrics
+        self.since_s: float | None = None
+        """When the commit that is running began."""
+
+    def __enter__(self) -> None:
+        self.since_s = self._now_s()
+
+    def __exit__(self, failure: type[BaseException] | None, *_: object) -> None:
+        if failure is None and self.since_s is not None:
+            seconds = self._now_s() - self.since_s
+            self.since_s = None
+            self._samples.add(seconds)
+            self._metrics.commits.took(seconds)
+
+
+class Vitals:
+    """One node's."""
+
+    def __init__(
+        self, cluster: ClusterNode, commits: GroupCommit, metrics: Metrics, topology: Callable[[], Topology]
+    ) -> None:
+        self._cluster, self._commits, self._metrics, self._topology = cluster, commits, metrics, topology
+        self._now_s = now_s = cluster.context.clock.monotonic_s
+        self._lags, self._stalls, self._commit_times = Samples(now_s), Samples(now_s), Samples(now_s)
+        self._round_trips: defaultdict[int, Samples] = defaultdict(lambda: Samples(now_s))
+        self.commit_timer = CommitTimer(now_s, self._commit_times, metrics)
+        self._counts = deque([self._count()], maxlen=WINDOW_S + 1)
+        self.stalled_s = 0.0
+        """For how long the process was due to run and did not, since its start."""
+
+    async def run(self) -> None:
+        """Takes the pulse, for ever. A timer that is later than the process's own work explains was kept waiting."""
+        for pause_s in cycle(PULSES_S):
+            due_s, cpu_s = self._now_s() + pause_s, time.process_time()
+            await asyncio.sleep(pause_s)
+            late_s = max(0.0, self._now_s() - due_s)
+            stalled_s = max(0.0, late_s - (time.process_time() - cpu_s))
+            self._lags.add(late_s)
+            self._stalls.add(stalled_s)
+            self.stalled_s += stalled_s
+            if self._now_s() - self._counts[-1].at_s >= 1:
+                self._counts.append(self._count())
+
+    def heard(self, slot: int, round_trip_s: float) -> None:
+        """A peer has answered a heartbeat."""
+        self._round_trips[slot].add(round_trip_s)
+
+    def round_trips(self) -> dict[str, Times]:
+        """By name, of the peers that have answered lately."""
+        members = self._topology().members
+        return {member.name: times for member in members if (times := self._round_trips[member.slot].times())}
+
+    async def figures(self) -> Figures:
+        """As they are now; takes PROBING_S at most."""
+        await self._probe_disk()
+        first, last = self._counts[0], self._count()
+        window_s = last.at_s - first.at_s
+        total, requests = traffic(first.requests, last.requests, window_s)
+        return Figures(
+            window_s=round(window_s, 1),
+            total=total,
+            requests=requests,
+            round_trips=self.round_trips(),
+            commit=self._commit(),
+            loop_lag=self._lags.times(),
+            stalled=round(min(1.0, sum(self._stalls.within(NOW_S)) / NOW_S), 2),
+            cpu=round((last.cpu_s - first.cpu_s) / window_s, 2),
+            disk_free_bytes=self._cluster.disk_watch.free_bytes,
+            unfit=list(self._cluster.fitness.reasons),
+        )
+
+    async def _probe_disk(self) -> None:
+        """An idle node knows nothing of its disk until it writes. One that is unfit is left alone."""
+        if self._cluster.fitness.bars:
+            return
+        with suppress(TimeoutError, StorageError):
+            async with asyncio.timeout(PROBING_S):
+                while len(self._commit_times.within(NOW_S / 2)) < PROBES:
+                    await self._commits.wait(self._commits.set_fact(PROBED, b"%d" % self._commits.gathering))
+
+    def _commit(self) -> Times | None:
+        """A commit that hangs counts with what it has taken so far."""
+        times, since_s = self._commit_times.times(), self.commit_timer.since_s
+        if since_s is None or self._commit_times.within(NOW_S / 2):
+            return times
+        so_far_ms = in_ms(self._now_s() - since_s)
+        times = times or Times(so_far_ms, so_far_ms, so_far_ms)
+        return Times(times.p50_ms, max(times.p99_ms, so_far_ms), max(times.now_ms, so_far_ms))
+
+    def _count(self) -> _Counts:
+        return _Counts(self._now_s(), time.process_time(), self._metrics.requests())

@@ -1,0 +1,101 @@
+"""Spans for OpenTelemetry, over OTLP/HTTP. Imported only by a node that sends them.
+
+They are made when a request is over, and leave from a thread of the SDK, whose queue drops what does not fit: no
+request ever waits for the collector.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import threading
+import time
+from collections.abc import Mapping
+from math import inf
+
+import structlog
+from opentelemetry import trace
+from opentelemetry.exporter.otlp.proto.http.trace_exporter import OTLPSpanExporter
+from opentelemetry.sdk.resources import OTELResourceDetector, Resource
+from opentelemetry.sdk.trace import TracerProvider
+from opentelemetry.sdk.trace.export import BatchSpanProcessor
+from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
+
+from kvstore.cluster.protocol.trace_messages import Span
+from kvstore.cluster.runtime.tasks import until
+from kvstore.server.metrics import VERSION
+
+TRACES = "/v1/traces"
+LAST_SPANS_S = 1.0
+"""How long a node that stops waits for its collector."""
+COMPLAINT_S = 60.0
+"""Between two lines about a collector that is away."""
+log = structlog.get_logger()
+
+
+class Exporter:
+    """One node's."""
+
+    def __init__(self, endpoint: str, node: str) -> None:
+        """endpoint: empty where OTEL_EXPORTER_OTLP_* say it. Raises ValueError for a variable that can't be used."""
+        sdk_log = logging.getLogger("opentelemetry")
+        sdk_log.handlers, sdk_log.propagate = [_Complaints()], False
+        protocol = os.environ.get("OTEL_EXPORTER_OTLP_TRACES_PROTOCOL") or os.environ.get("OTEL_EXPORTER_OTLP_PROTOCOL")
+        if protocol and protocol != "http/protobuf":
+            log.warning("spans are sent as http/protobuf only; collectors take that on port 4318", asked_for=protocol)
+        ours = Resource.create({"service.name": "kvstore", "service.version": VERSION, "service.instance.id": node})
+        self._provider = TracerProvider(resource=ours.merge(OTELResourceDetector().detect()), shutdown_on_exit=False)
+        url = endpoint.rstrip("/").removesuffix(TRACES) + TRACES if endpoint else None
+        self._provider.add_span_processor(BatchSpanProcessor(OTLPSpanExporter(url)))
+        self._tracer = self._provider.get_tracer("kvstore", VERSION)
+
+    def served(
+        self, name: str, headers: Mapping[str, str], status: int, took_s: float, attributes: Mapping[str, str]
+    ) -> Exported | None:
+        """Sends the span of a request that has just ended, below its `traceparent`; None where it is not sampled."""
+        end_ns = time.time_ns()
+        start_ns, parent = end_ns - int(took_s * 1e9), TraceContextTextMapPropagator().extract(headers)
+        span = self._tracer.start_span(name, parent, trace.SpanKind.SERVER, attributes, start_time=start_ns)
+        if not span.is_recording():
+            return None
+        span.set_attribute("http.response.status_code", status)
+        if status >= 500:
+            span.set_status(trace.StatusCode.ERROR)
+        span.end(end_ns)
+        return Exported(self._tracer, span, start_ns)
+
+    async def close(self) -> None:
+        """Sends what is left, if the collector takes it soon."""
+        closing = threading.Thread(target=self._provider.shutdown, name="last spans", daemon=True)
+        closing.start()
+        await until(lambda: not closing.is_alive(), LAST_SPANS_S)
+
+
+class Exported:
+    """A span that was sent, of a request that came at zero_ns."""
+
+    def __init__(self, tracer: trace.Tracer, span: trace.Span, zero_ns: int) -> None:
+        self._tracer, self._span, self._zero_ns = tracer, span, zero_ns
+
+    def add(self, spans: tuple[Span, ...]) -> None:
+        """Sends these as its children."""
+        parent = trace.set_span_in_context(self._span)
+        for one in spans:
+            child = self._tracer.start_span(one.what, parent, start_time=self._zero_ns + int(one.start_ms * 1e6))
+            child.set_attributes(
+                {"kvstore.server.node": one.node, "kvstore.cause": one.cause.value, "kvstore.awaited": one.awaited}
+            )
+            child.end(self._zero_ns + int(one.end_ms * 1e6))
+            Exported(self._tracer, child, self._zero_ns).add(one.spans)
+
+
+class _Complaints(logging.Handler):
+    """Takes the SDK's lines: they are many, and may quote a header with the collector's secret."""
+
+    _next_s = -inf
+
+    def emit(self, record: logging.LogRecord) -> None:
+        if time.monotonic() >= self._next_s:
+            self._next_s = time.monotonic() + COMPLAINT_S
+            reason = record.getMessage() if record.name.startswith("opentelemetry.exporter") else str(record.msg)
+            log.warning("spans may be lost; check the collector and the OTEL_ variables", reason=reason)
