@@ -18,7 +18,7 @@ from kvstore.cli.opening import for_reading
 from kvstore.cli.options import nodes_options
 from kvstore.cli.output import note
 from kvstore.errors import NotAllowed
-from kvstore.readiness import PROBE_TIMEOUT_S, OwnNode, page_of, reason_in
+from kvstore.tools.local.readiness import PROBE_TIMEOUT_S, OwnNode, page_of, reason_in
 
 PORTS = {"http": 80, "https": 443}
 REFUSED_AFTER_S = 1.0

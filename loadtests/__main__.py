@@ -17,7 +17,7 @@ import msgspec
 
 from kvstore.cli.options import DURATION
 from kvstore.cli.progress import Progress
-from kvstore.local_cluster import HOST, ClusterFailed, plain_environment
+from kvstore.tools.local.cluster import HOST, ClusterFailed, plain_environment
 from loadtests.cluster import LOCUST_OFFSET, LoadCluster, fresh_cluster, started
 from loadtests.profiles import PROFILES
 from loadtests.thresholds import DEFAULT_FILE, load_thresholds

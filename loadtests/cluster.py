@@ -15,8 +15,16 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import IO, Any
 
-from kvstore.local_cluster import HOST, ClusterFailed, Layout, LocalCluster, free_layout, is_free, plain_environment
-from kvstore.node_process import NodePlan, dying_with
+from kvstore.tools.local.cluster import (
+    HOST,
+    ClusterFailed,
+    Layout,
+    LocalCluster,
+    free_layout,
+    is_free,
+    plain_environment,
+)
+from kvstore.tools.local.node_process import NodePlan, dying_with
 
 LOCUST_OFFSET = 70
 """Workers meet their master on a port between those of the nodes for HTTP and those for peers."""

@@ -21,7 +21,7 @@ from subprocess import PIPE
 import click
 
 from kvstore import AsyncClient, KvstoreError, connect
-from kvstore.node_process import dying_with
+from kvstore.tools.local.node_process import dying_with
 from loadtests.backups import fill
 from loadtests.cluster import fresh_cluster
 from tests.cluster.etcd import EtcdCluster

@@ -14,7 +14,7 @@ import click
 
 import kvstore
 from examples import job_queue
-from kvstore.local_cluster import ClusterFailed
+from kvstore.tools.local.cluster import ClusterFailed
 from loadtests.cluster import RESTART_AFTER_S, LoadCluster, fresh_cluster
 
 TIMEOUT_S = 30.0

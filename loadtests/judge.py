@@ -17,7 +17,7 @@ from gevent import subprocess
 from msgspec import Struct
 
 from kvstore.backends.credentials import NOBODY, Credentials
-from kvstore.local_cluster import plain_environment
+from kvstore.tools.local.cluster import plain_environment
 
 ROUND_S = 10
 """Of load; final reads, tidying up and judging come on top."""

@@ -21,7 +21,7 @@ from locust.runners import WorkerRunner
 from kvstore.api.addresses import kind_of, without_user
 from kvstore.backends.credentials import VARIABLES, Credentials
 from kvstore.client.stores import members_of
-from kvstore.node_process import dying_with
+from kvstore.tools.local.node_process import dying_with
 from loadtests.judge import Finding, Judge
 from loadtests.nodes import Nodes
 from loadtests.profiles import PROFILES

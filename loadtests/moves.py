@@ -21,7 +21,7 @@ import aiohttp
 import click
 
 from kvstore.cluster.runtime.workers import work_on_all
-from kvstore.local_cluster import LocalCluster, free_layout, plain_environment
+from kvstore.tools.local.cluster import LocalCluster, free_layout, plain_environment
 
 CHANGES = (("join", "n2", "n3"), ("join", "n4", "n5"), ("leave", "n2", "n3"))
 VALUE = "x" * 255

@@ -17,8 +17,8 @@ import psutil
 
 import kvstore
 from kvstore.cluster.runtime.tasks import until
-from kvstore.local_cluster import HOST
 from kvstore.server.http.server import allow_files
+from kvstore.tools.local.cluster import HOST
 from loadtests.cluster import LoadCluster, fresh_cluster
 
 AT_ONCE = 500

@@ -7,12 +7,12 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from kvstore.api.error_mapping import rfc3339
-from kvstore.backup.chain import chain_of
-from kvstore.backup.file import Backup, BackupError, Damaged, OnProgress
 from kvstore.cli.errors import CommandFailed, ExitCode
 from kvstore.cli.output import note, show_fields
 from kvstore.cli.progress import Progress
 from kvstore.errors import KvstoreError
+from kvstore.tools.backup.chain import chain_of
+from kvstore.tools.backup.file import Backup, BackupError, Damaged, OnProgress
 
 
 @contextmanager

@@ -6,8 +6,6 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from kvstore.backends.cluster.nodes import Nodes
-from kvstore.backup.chain import chain_of, entries_of
-from kvstore.backup.over_http import accept_partial, restore
 from kvstore.cli import ending
 from kvstore.cli.backups.files import checking, described, failures_told
 from kvstore.cli.choices import Choices
@@ -16,6 +14,8 @@ from kvstore.cli.output import note, show_fields
 from kvstore.cli.progress import Progress
 from kvstore.cluster.protocol.snapshot_entries import Entry
 from kvstore.errors import KvstoreError
+from kvstore.tools.backup.chain import chain_of, entries_of
+from kvstore.tools.backup.snapshot_client import accept_partial, restore
 
 UNFINISHED = (
     "the cluster may have only a part of the backup, and refuses requests for data until the restore is finished: "

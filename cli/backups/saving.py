@@ -10,10 +10,6 @@ from functools import partial
 from pathlib import Path
 
 from kvstore.backends.cluster.nodes import Nodes
-from kvstore.backup import rotation
-from kvstore.backup.chain import LENGTH_MAX, backups_among, chain_of, differences, entries_of
-from kvstore.backup.file import Backup, BackupError, Head, Writer, all_but
-from kvstore.backup.over_http import Reading
 from kvstore.cli import ending
 from kvstore.cli.backups.files import checking, described, failures_told
 from kvstore.cli.choices import Choices
@@ -22,6 +18,10 @@ from kvstore.cli.output import note, show_fields
 from kvstore.cli.progress import Progress
 from kvstore.cluster.runtime.clock import SystemClock
 from kvstore.errors import KvstoreError
+from kvstore.tools.backup import rotation
+from kvstore.tools.backup.chain import LENGTH_MAX, backups_among, chain_of, differences, entries_of
+from kvstore.tools.backup.file import Backup, BackupError, Head, Writer, all_but
+from kvstore.tools.backup.snapshot_client import Reading
 
 ATTEMPTS = 12
 """One change of members goes through five epochs, and each may end a snapshot."""

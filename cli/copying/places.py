@@ -15,8 +15,8 @@ from kvstore.api.addresses import kind_of, path_of
 from kvstore.backends.credentials import NOBODY, VARIABLES, Credentials
 from kvstore.backends.file.store import FileStore
 from kvstore.backends.store import Store
-from kvstore.backup.file import is_backup
 from kvstore.client.stores import store_at
+from kvstore.tools.backup.file import is_backup
 
 BACKUP_SUFFIXES = (".kvbackup", ".backup", ".kvb")
 THE_SAME = "FROM and TO are the same, and nothing was copied; name another target"

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from kvstore.cli.errors import CommandFailed, ExitCode
 from kvstore.cli.output import note, show_fields, wants_json
-from kvstore.copying.report import Differences, Report
 from kvstore.errors import NotAllowed
+from kvstore.tools.copy.report import Differences, Report
 
 
 def conclude(report: Report, output: str | None, *, only_checks: bool) -> None:

@@ -12,7 +12,6 @@ import click
 
 from kvstore.api.addresses import parse_endpoints
 from kvstore.backends.cluster.nodes import Nodes
-from kvstore.backup.chain import chain_of
 from kvstore.cli import ending
 from kvstore.cli.backups.files import checking, described
 from kvstore.cli.backups.saving import save_snapshot
@@ -20,13 +19,14 @@ from kvstore.cli.copying.places import THE_SAME, Place
 from kvstore.cli.errors import CommandFailed, exit_code_of, in_words
 from kvstore.cli.opening import silence_as_unreachable
 from kvstore.cli.progress import Progress
-from kvstore.copying.backups import Saved, merge, save
-from kvstore.copying.copier import Copier, check
-from kvstore.copying.follower import Follower
-from kvstore.copying.ledger import Ledger, UnknownCheckpointVersion
-from kvstore.copying.report import Report
-from kvstore.copying.side import NO_PROBE, Side
 from kvstore.errors import KvstoreError, NotAllowed
+from kvstore.tools.backup.chain import chain_of
+from kvstore.tools.copy.backup_source import Saved, merge, save
+from kvstore.tools.copy.checkpoint import Ledger, UnknownCheckpointVersion
+from kvstore.tools.copy.copier import Copier, check
+from kvstore.tools.copy.endpoint import NO_PROBE, Side
+from kvstore.tools.copy.follower import Follower
+from kvstore.tools.copy.report import Report
 
 COMPLETE = "the copy is complete"
 UNFINISHED = "the copy is not complete: the same command resumes it"

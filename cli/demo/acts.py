@@ -19,8 +19,8 @@ from typing import TYPE_CHECKING, Any
 from kvstore.api.paths import CLUSTER, PLACEMENT
 from kvstore.cli.demo.story import NotSeen, Stage, Story
 from kvstore.errors import NotApplied, OutcomeUnknown, QuorumUnavailable
-from kvstore.local_cluster import HOST, plain_environment
-from kvstore.node_process import NodePlan, NodeProcess
+from kvstore.tools.local.cluster import HOST, plain_environment
+from kvstore.tools.local.node_process import NodePlan, NodeProcess
 
 if TYPE_CHECKING:
     from kvstore.client.async_client import AsyncClient

@@ -14,7 +14,7 @@ from kvstore.cli.local.dev import base_port_option
 from kvstore.cli.options import option, output_option_saying
 from kvstore.cli.output import note
 from kvstore.errors import KvstoreError
-from kvstore.local_cluster import ClusterFailed
+from kvstore.tools.local.cluster import ClusterFailed
 
 
 @click.command("demo")

@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, TextIO, TypeVar
 from kvstore.cli.errors import ExitCode
 from kvstore.cli.local.dev import refuse_busy_ports
 from kvstore.cli.output import json_text, note, visible
-from kvstore.local_cluster import Layout, LocalCluster, free_layout, plain_environment
+from kvstore.tools.local.cluster import Layout, LocalCluster, free_layout, plain_environment
 
 if TYPE_CHECKING:
     from kvstore.backends.cluster.nodes import Nodes

@@ -29,7 +29,8 @@ from kvstore.cli.errors import CommandFailed, ExitCode
 from kvstore.cli.options import Decorated, NewPath, Read, option, variable_of
 from kvstore.cli.output import note
 from kvstore.cluster.runtime.workers import work_on_all
-from kvstore.local_cluster import (
+from kvstore.server.config.settings import SETTINGS
+from kvstore.tools.local.cluster import (
     EXPLAIN_EVERY_S,
     HOST,
     PEER_PORT_OFFSET,
@@ -40,8 +41,7 @@ from kvstore.local_cluster import (
     NodeEnded,
     is_free,
 )
-from kvstore.node_process import NodeProcess
-from kvstore.server.config.settings import SETTINGS
+from kvstore.tools.local.node_process import NodeProcess
 
 CLUSTER_FILE = "cluster.json"
 """Says where the nodes are while they run."""

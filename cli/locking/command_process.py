@@ -28,7 +28,7 @@ from pathlib import Path
 
 from kvstore.api.platforms import IS_POSIX
 from kvstore.cli.locking.process_trees import kill_windows_tree, running_trees
-from kvstore.node_process import dying_with
+from kvstore.tools.local.node_process import dying_with
 
 NOT_FOUND, NOT_EXECUTABLE = 127, 126
 """What shells exit with when a command can't be started."""

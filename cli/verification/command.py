@@ -13,8 +13,8 @@ from kvstore.cli.choices import Choices
 from kvstore.cli.errors import CommandFailed, ExitCode, not_on_windows
 from kvstore.cli.options import DURATION, NewPath, Read, nodes_options, option, output_option_saying
 from kvstore.cli.verification.verdicts import judge_aloud, show_judgement
-from kvstore.verify.formats import FORMATS, INITIAL, guess_format, read_as
-from kvstore.verify.history import HistoryError
+from kvstore.tools.verify.formats import FORMATS, INITIAL, guess_format, read_as
+from kvstore.tools.verify.history import HistoryError
 
 WORKLOADS = (
     "register",
@@ -30,7 +30,7 @@ WORKLOADS = (
     "session",
     "watch",
 )
-"""As kvstore/verify/runs.py has them; written here, too, because --help must not pay for a client."""
+"""As kvstore/tools/verify/runs.py has them; written here, too, because --help must not pay for a client."""
 RATE_MAX, CONCURRENCY_MAX, SEED_MAX = 5_000, 200, 2**32
 FAULTS = (
     "kill, pause, restart, wipe, partition (isolate, halves, bridge, one-way), slow, lossy, duplicate, reorder, "

@@ -27,15 +27,15 @@ from kvstore.cli.progress import Progress
 from kvstore.cli.verification.verdicts import judge_aloud, show_judgement
 from kvstore.client.stores import store_at
 from kvstore.errors import BadRequest, KvstoreError, NoNodeReachable, NotAllowed
-from kvstore.local_cluster import ClusterFailed
 from kvstore.server.auth.rights import Grant, Right, Rights
+from kvstore.tools.local.cluster import ClusterFailed
+from kvstore.tools.verify.faults.fault import Fault
+from kvstore.tools.verify.faults.schedule import chosen_kinds
+from kvstore.tools.verify.history import History, Outcome
+from kvstore.tools.verify.runs import NEWER, Plan, Result, Watcher, run_local, run_on_nodes
+from kvstore.tools.verify.verdict import Verdict
+from kvstore.tools.verify.workloads.needs import lacking
 from kvstore.values import Get
-from kvstore.verify.faults.fault import Fault
-from kvstore.verify.faults.schedule import chosen_kinds
-from kvstore.verify.history import History, Outcome
-from kvstore.verify.runs import NEWER, Plan, Result, Watcher, run_local, run_on_nodes
-from kvstore.verify.verdict import Verdict
-from kvstore.verify.workloads.needs import lacking
 
 NEEDS_COPIES = "convergence"
 Survey = tuple[dict[str, str], dict[str, str]]

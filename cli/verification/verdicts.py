@@ -17,11 +17,11 @@ from typing import Any
 from kvstore.cli.errors import ExitCode
 from kvstore.cli.output import note, visible
 from kvstore.cli.progress import Progress
-from kvstore.verify.checkers.registers import Budget
-from kvstore.verify.explain.timeline import timeline as page_of
-from kvstore.verify.history import History, events_of
-from kvstore.verify.judge import judge
-from kvstore.verify.verdict import COLUMNS, Finding, Judgement, Verdict, rows_of
+from kvstore.tools.verify.checkers.registers import Budget
+from kvstore.tools.verify.explain.timeline import timeline as page_of
+from kvstore.tools.verify.history import History, events_of
+from kvstore.tools.verify.judge import judge
+from kvstore.tools.verify.verdict import COLUMNS, Finding, Judgement, Verdict, rows_of
 
 EXIT_CODES = {
     Verdict.VALID: ExitCode.DONE,

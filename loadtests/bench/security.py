@@ -25,8 +25,8 @@ from rich.table import Table
 
 from kvstore.api.paths import TOKENS
 from kvstore.backends.credentials import Credentials
-from kvstore.local_cluster import HOST
 from kvstore.tls.authority import Authority
+from kvstore.tools.local.cluster import HOST
 from loadtests.bench import scripts
 from loadtests.bench.load import Script, Tally, patient
 from loadtests.bench.scripts import Work

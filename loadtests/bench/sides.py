@@ -23,7 +23,7 @@ import psutil
 import uvloop
 from aiohttp import web
 
-from kvstore.local_cluster import HOST, ClusterFailed
+from kvstore.tools.local.cluster import HOST, ClusterFailed
 from loadtests.bench.load import Addresses
 from loadtests.cluster import fresh_cluster, started
 

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import click
 
-from kvstore.local_cluster import plain_environment
+from kvstore.tools.local.cluster import plain_environment
 from loadtests.bench.tables import print_markdown
 from loadtests.cluster import fresh_cluster
 

@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 
 import kvstore.cli.demo
-from kvstore import local_cluster
 from kvstore.cli.demo.story import CLAIMS, NotSeen, Stage, Story
 from kvstore.cli.errors import CommandFailed, ExitCode
+from kvstore.tools.local import cluster
 
 ALL = list(CLAIMS)
 
@@ -117,14 +117,14 @@ async def test_waiting_ends_with_what_was_seen_or_names_what_was_not() -> None:
 
 
 def test_ports_that_are_taken_or_claimed_are_passed_over(monkeypatch: pytest.MonkeyPatch) -> None:
-    layout, claim = local_cluster.free_layout()
-    monkeypatch.setattr(local_cluster, "BASE_PORTS", range(layout.base_port, layout.base_port + 1))
-    with pytest.raises(local_cluster.ClusterFailed, match="no free ports"):
-        local_cluster.free_layout()
+    layout, claim = cluster.free_layout()
+    monkeypatch.setattr(cluster, "BASE_PORTS", range(layout.base_port, layout.base_port + 1))
+    with pytest.raises(cluster.ClusterFailed, match="no free ports"):
+        cluster.free_layout()
     claim.close()
-    with socket.create_server((local_cluster.HOST, layout.peer_port(2))), pytest.raises(local_cluster.ClusterFailed):
-        local_cluster.free_layout()
-    again, claim = local_cluster.free_layout()
+    with socket.create_server((cluster.HOST, layout.peer_port(2))), pytest.raises(cluster.ClusterFailed):
+        cluster.free_layout()
+    again, claim = cluster.free_layout()
     claim.close()
     assert again == layout
 
@@ -132,7 +132,7 @@ def test_ports_that_are_taken_or_claimed_are_passed_over(monkeypatch: pytest.Mon
 def test_nodes_take_no_settings_from_whoever_runs_the_demo(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("KVSTORE_CONSISTENCY", "weak")
     monkeypatch.setenv("PATH", "/bin")
-    environment = local_cluster.plain_environment()
+    environment = cluster.plain_environment()
     assert environment["PATH"] == "/bin"
     assert not [name for name in environment if name.startswith("KVSTORE_")]
 

@@ -18,9 +18,9 @@ from kvstore.cli.local.dev import BASE_PORT_MAX, NODES_MAX
 from kvstore.cli.main import COMMANDS
 from kvstore.cli.options import DURATION, option
 from kvstore.errors import NoNodeReachable, OutcomeUnknown
-from kvstore.local_cluster import Layout
 from kvstore.server.config.settings import SETTINGS
 from kvstore.server.http.responses import CODES
+from kvstore.tools.local.cluster import Layout
 from tests.cluster.cli_runner import Cli
 
 

@@ -12,7 +12,7 @@ import pytest
 
 from kvstore.cli import main as program
 from kvstore.cli.verification.verdicts import judge_aloud, show_judgement
-from kvstore.verify.history import History
+from kvstore.tools.verify.history import History
 from tests.kvstore.verify.histories import Register, history, in_a_row, one, write_history
 
 EXAMPLES = Path(__file__).parents[1] / "kvstore" / "verify" / "examples"

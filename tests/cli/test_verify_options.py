@@ -6,7 +6,7 @@ import pytest
 
 from kvstore.cli.errors import ExitCode
 from kvstore.cli.verification.command import WORKLOADS
-from kvstore.verify.runs import WORKLOADS as KNOWN
+from kvstore.tools.verify.runs import WORKLOADS as KNOWN
 from tests.cluster.cli_runner import Cli
 
 

@@ -21,7 +21,7 @@ from typing import Any, NoReturn
 import kvstore.cli
 import kvstore.cli.main
 import kvstore.server.node.node
-from kvstore.node_process import dying_with
+from kvstore.tools.local.node_process import dying_with
 
 REQUEST_BYTES_MAX = 1 << 18
 OF_TERMINALS = (signal.SIGINT, signal.SIGHUP)

@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from types import TracebackType
 
-from kvstore.readiness import unready_because
+from kvstore.tools.local.readiness import unready_because
 from tests.cluster.forked import Forked
 from tests.cluster.ports import BLOCK, PortBlock
 

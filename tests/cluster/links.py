@@ -12,7 +12,7 @@ from types import TracebackType
 from typing import Any
 
 from kvstore.api.addresses import parse_address
-from kvstore.verify.faults import links as proxies
+from kvstore.tools.verify.faults import links as proxies
 from tests.cluster.harness import ClusterHarness
 from tests.cluster.ports import BLOCK
 

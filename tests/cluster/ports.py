@@ -13,7 +13,7 @@ import tempfile
 from pathlib import Path
 from typing import IO
 
-from kvstore.local_cluster import is_free
+from kvstore.tools.local.cluster import is_free
 
 BLOCK = 200
 """Room for HTTP ports at the start of the block and peer ports a hundred above."""

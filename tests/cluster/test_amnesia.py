@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from kvstore.readiness import unready_because
+from kvstore.tools.local.readiness import unready_because
 from tests.cluster.client import Client, NoAnswer, until_ok
 from tests.cluster.convergence import JSON, are_equal, dump, write_all
 from tests.cluster.harness import ClusterHarness, wait_until

@@ -15,12 +15,12 @@ import kvstore
 from kvstore import Incr, Put
 from kvstore.api.paths import RESTORE
 from kvstore.backends.cluster.nodes import Nodes, Request
-from kvstore.backup.chain import chain_of, entries_of
-from kvstore.backup.file import Backup, Head, Writer
-from kvstore.backup.over_http import Reading, restore
 from kvstore.cluster.model.locks.state import RECENT_MAX
 from kvstore.cluster.protocol.snapshot_entries import Entry
 from kvstore.storage.ballot import ballot_of, unix_ms_of, version_text
+from kvstore.tools.backup.chain import chain_of, entries_of
+from kvstore.tools.backup.file import Backup, Head, Writer
+from kvstore.tools.backup.snapshot_client import Reading, restore
 from tests.cluster.cli_runner import Cli
 from tests.cluster.harness import ClusterHarness, wait_until
 

@@ -11,8 +11,8 @@ import pytest
 from kvstore.backends.file.store import FileStore
 from kvstore.cli.errors import ExitCode
 from kvstore.errors import Unsupported
-from kvstore.verify.runs import WORKLOADS
-from kvstore.verify.workloads.needs import lacking
+from kvstore.tools.verify.runs import WORKLOADS
+from kvstore.tools.verify.workloads.needs import lacking
 from tests.cluster.cli_runner import Cli
 from tests.cluster.etcd import EtcdCluster
 from tests.cluster.harness import kvstore_command

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.readiness import unready_because
+from kvstore.tools.local.readiness import unready_because
 from tests.cluster.cli_runner import Cli
 from tests.cluster.client import Answer, Client, see_all
 from tests.cluster.harness import ClusterHarness, wait_until

@@ -8,8 +8,8 @@ from base64 import b64encode
 from contextlib import closing
 from pathlib import Path
 
-from kvstore.backup.file import Head, Writer
 from kvstore.cluster.protocol.snapshot_entries import Entry
+from kvstore.tools.backup.file import Head, Writer
 from tests.cluster.cli_runner import Cli
 from tests.cluster.client import Answer, Client
 from tests.cluster.harness import ClusterHarness, wait_until

@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from kvstore.readiness import unready_because
+from kvstore.tools.local.readiness import unready_because
 from tests.cluster.client import Client, if_match, kv_path, led_by, see_all, until_ok
 from tests.cluster.harness import ClusterHarness, wait_until
 from tests.cluster.stream import Stream, check_strong

@@ -24,7 +24,7 @@ from opentelemetry.sdk.trace import TracerProvider
 
 import kvstore
 from kvstore.storage.sqlite.data_directory import DATABASE_NAME
-from kvstore.verify.faults.links import between
+from kvstore.tools.verify.faults.links import between
 from tests.cluster.cli_runner import Cli
 from tests.cluster.client import Client, led_by, see_all, until_ok
 from tests.cluster.harness import ClusterHarness, wait_until

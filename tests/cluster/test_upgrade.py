@@ -14,7 +14,7 @@ from typing import cast
 import pytest
 
 import kvstore
-from kvstore.node_process import dying_with
+from kvstore.tools.local.node_process import dying_with
 from tests.cluster.cli_runner import Cli
 from tests.cluster.client import Answer, Client, see_all
 from tests.cluster.forked import Forked

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from kvstore.cli.errors import ExitCode
-from kvstore.verify.faults.schedule import GROUPS
-from kvstore.verify.runs import WORKLOADS
+from kvstore.tools.verify.faults.schedule import GROUPS
+from kvstore.tools.verify.runs import WORKLOADS
 from tests.cluster.cli_runner import Cli
 from tests.cluster.harness import wait_until
 

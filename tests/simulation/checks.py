@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 
 from kvstore.cluster.model.locks.vote import Voted
 from kvstore.storage.fences import joined
-from kvstore.verify.checkers import registers
-from kvstore.verify.verdict import Verdict
+from kvstore.tools.verify.checkers import registers
+from kvstore.tools.verify.verdict import Verdict
 from tests.simulation import weak_races
 from tests.simulation.journal import Operation, Violation, history_of, is_write
 

@@ -8,8 +8,8 @@ from dataclasses import dataclass, field
 
 from msgspec import UNSET
 
-from kvstore.verify import history as verify
-from kvstore.verify.history import History
+from kvstore.tools.verify import history as verify
+from kvstore.tools.verify.history import History
 
 STEP_S = 1e-9
 """Two events at one moment of the simulation still have an order."""

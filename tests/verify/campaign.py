@@ -25,11 +25,11 @@ from rich.console import Console
 from rich.table import Table
 
 from kvstore.cli.errors import ExitCode
-from kvstore.local_cluster import ClusterFailed
-from kvstore.verify.faults.schedule import chosen_kinds
-from kvstore.verify.history import History
-from kvstore.verify.judge import judge
-from kvstore.verify.runs import WORKLOADS, Plan, Result, run_local
+from kvstore.tools.local.cluster import ClusterFailed
+from kvstore.tools.verify.faults.schedule import chosen_kinds
+from kvstore.tools.verify.history import History
+from kvstore.tools.verify.judge import judge
+from kvstore.tools.verify.runs import WORKLOADS, Plan, Result, run_local
 
 TIME_S = 20.0
 MINUTES = 120.0

@@ -14,7 +14,7 @@ from kvstore.cluster.link.frames import Requests, decode_requests, encode
 from kvstore.cluster.link.handshake import Hello, Identity, encode_greeting
 from kvstore.cluster.model.changes import Settle
 from kvstore.cluster.protocol.messages import Forward, Prepare, Read
-from kvstore.verify.faults.links import Links, Post, repeatable
+from kvstore.tools.verify.faults.links import Links, Post, repeatable
 from tests.cluster.ports import PortBlock
 
 WAIT_S = 5.0

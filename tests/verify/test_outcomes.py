@@ -12,9 +12,9 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from kvstore.verify.history import History, Kind, Outcome, Recorder
-from kvstore.verify.workloads.keys import compare_and_set, put, read
-from kvstore.verify.workloads.worker import Journal, Worker
+from kvstore.tools.verify.history import History, Kind, Outcome, Recorder
+from kvstore.tools.verify.workloads.keys import compare_and_set, put, read
+from kvstore.tools.verify.workloads.worker import Journal, Worker
 
 TIMEOUT_S = 0.6
 """A refusal that may be tried again is, until then."""

@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.verify.faults.cluster import FaultyCluster
-from kvstore.verify.faults.schedule import GROUPS, KINDS, Schedule, chosen_kinds
-from kvstore.verify.history import Outcome
-from kvstore.verify.workloads.worker import Effort
+from kvstore.tools.verify.faults.cluster import FaultyCluster
+from kvstore.tools.verify.faults.schedule import GROUPS, KINDS, Schedule, chosen_kinds
+from kvstore.tools.verify.history import Outcome
+from kvstore.tools.verify.workloads.worker import Effort
 
 
 @pytest.fixture

@@ -10,10 +10,10 @@ import pytest
 
 from kvstore.cli.errors import ExitCode
 from kvstore.cli.progress import Progress
-from kvstore.verify.formats import read_as
-from kvstore.verify.judge import judge
-from kvstore.verify.runs import Plan, run_on_nodes
-from kvstore.verify.workloads import watches
+from kvstore.tools.verify.formats import read_as
+from kvstore.tools.verify.judge import judge
+from kvstore.tools.verify.runs import Plan, run_on_nodes
+from kvstore.tools.verify.workloads import watches
 from tests.cluster.cli_runner import Cli, Ended
 from tests.cluster.harness import ClusterHarness
 from tests.verify.wrong_node import WrongNode

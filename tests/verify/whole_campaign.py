@@ -27,7 +27,7 @@ from rich.console import Console
 from rich.table import Table
 
 from kvstore.cli.errors import ExitCode
-from kvstore.verify.runs import WORKLOADS
+from kvstore.tools.verify.runs import WORKLOADS
 from tests.simulation import faults
 from tests.simulation.campaign import SHOWN_MAX, Totals, one
 from tests.verify import campaign

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 from msgspec import UNSET
 
-from kvstore.verify.history import Kind, Operation, Outcome
+from kvstore.tools.verify.history import Kind, Operation, Outcome
 
 FOR_EVER = 10**9
 DELETES = (Kind.DELETE, Kind.WEAK_DELETE)

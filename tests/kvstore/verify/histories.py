@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from kvstore.verify.history import Collector, History, Kind, Operation, Outcome, events_of
+from kvstore.tools.verify.history import Collector, History, Kind, Operation, Outcome, events_of
 
 
 def history(*events: Mapping[str, Any]) -> History:

@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 
-from kvstore.verify.checkers import convergence, counters, locks, sessions, sets, votes
-from kvstore.verify.history import History
-from kvstore.verify.judge import judge
-from kvstore.verify.verdict import Judgement, Verdict
+from kvstore.tools.verify.checkers import convergence, counters, locks, sessions, sets, votes
+from kvstore.tools.verify.history import History
+from kvstore.tools.verify.judge import judge
+from kvstore.tools.verify.verdict import Judgement, Verdict
 from tests.kvstore.verify.histories import begin, end, history, in_a_row, one
 
 

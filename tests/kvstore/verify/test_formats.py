@@ -11,9 +11,9 @@ from typing import Any
 
 import pytest
 
-from kvstore.verify.formats import INITIAL, guess_format, read_as
-from kvstore.verify.history import History, HistoryError, Kind, Outcome, Recorder, events_of
-from kvstore.verify.judge import judge
+from kvstore.tools.verify.formats import INITIAL, guess_format, read_as
+from kvstore.tools.verify.history import History, HistoryError, Kind, Outcome, Recorder, events_of
+from kvstore.tools.verify.judge import judge
 from tests.kvstore.verify.histories import write_history
 
 EXAMPLES = sorted((Path(__file__).parent / "examples").glob("*-*"))

@@ -9,12 +9,12 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvstore.verify.checkers import registers
-from kvstore.verify.checkers.linearizability.translation import KINDS, Translation
-from kvstore.verify.checkers.registers import Budget
-from kvstore.verify.explain.minimal import explain_register, since
-from kvstore.verify.history import History, Kind
-from kvstore.verify.verdict import Verdict
+from kvstore.tools.verify.checkers import registers
+from kvstore.tools.verify.checkers.linearizability.translation import KINDS, Translation
+from kvstore.tools.verify.checkers.registers import Budget
+from kvstore.tools.verify.explain.minimal import explain_register, since
+from kvstore.tools.verify.history import History, Kind
+from kvstore.tools.verify.verdict import Verdict
 from tests.kvstore.verify.brute_force import has_order
 from tests.kvstore.verify.histories import Register, begin, end, history, in_a_row, one
 

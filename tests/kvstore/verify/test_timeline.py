@@ -12,9 +12,9 @@ from typing import Any
 
 import pytest
 
-from kvstore.verify.explain.timeline import timeline
-from kvstore.verify.history import History
-from kvstore.verify.judge import judge
+from kvstore.tools.verify.explain.timeline import timeline
+from kvstore.tools.verify.history import History
+from kvstore.tools.verify.judge import judge
 from tests.kvstore.verify.histories import begin, end, history, one
 
 CHROMIUM = next(filter(None, map(shutil.which, ("chromium", "chromium-browser", "google-chrome"))), None)

@@ -1,0 +1,90 @@
+"""A backup as a side of a copy. All of it raises BackupError and OSError."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from collections.abc import Iterator, Sequence
+from math import inf
+from pathlib import Path
+from time import monotonic
+
+from kvstore.api import validation
+from kvstore.cluster.protocol.snapshot_entries import Entry
+from kvstore.cluster.runtime.clock import SystemClock
+from kvstore.errors import BadRequest
+from kvstore.storage.ballot import ballot_of
+from kvstore.tools.backup.chain import entries_of
+from kvstore.tools.backup.file import FRAME_BYTES, Backup, Head, Writer, all_but, size_of
+from kvstore.tools.copy.endpoint import Side
+from kvstore.tools.copy.pairs import Item, Pages
+from kvstore.tools.copy.report import Report
+
+
+class Saved:
+    """The keys below a prefix, of a chain of backups."""
+
+    def __init__(self, chain: Sequence[Backup], prefix: str) -> None:
+        self.chain, self.prefix = chain, prefix
+
+    async def pages(self) -> Pages:
+        """Without what has expired since."""
+        page, size, zero_s = [], 0, _zero_s()
+        for entry in self.entries():
+            expires_s = entry.expires_at_ms / 1000 - zero_s if entry.expires_at_ms else inf
+            if entry.is_value and expires_s > monotonic():
+                page.append(Item(entry.key.decode(), entry.value or b"", entry.content_type, expires_s))
+                size += size_of(entry)
+            if size > FRAME_BYTES:
+                yield page
+                page, size = [], 0
+        if page:
+            yield page
+
+    async def count(self) -> int:
+        """How many keys that is."""
+        total = 0
+        async for page in self.pages():
+            total += len(page)
+            await asyncio.sleep(0)
+        return total
+
+    def entries(self) -> Iterator[Entry]:
+        """Without a prefix, votes and tokens are among them."""
+        prefix = self.prefix.encode()
+        return (entry for entry in entries_of(self.chain) if entry.key.startswith(prefix))
+
+
+def merge(source: Saved, path: Path) -> Backup:
+    """One whole backup of a chain that was checked."""
+    last = source.chain[-1]
+    with Writer(path, Head(secrets.token_hex(16), last.head.moment_ms, last.head.cluster_id)) as writer:
+        for entry in source.entries():
+            writer.add(entry)
+        writer.tail.lacks = (*last.tail.lacks, *all_but(source.prefix))
+        return writer.finish()
+
+
+async def save(source: Side, path: Path, report: Report) -> Backup:
+    """Of a store that has no snapshots: each page is of its own moment."""
+    now_ms, zero_s = SystemClock().wall_ms(), _zero_s()
+    version = ballot_of(now_ms, 0, 0)
+    with Writer(path, Head(secrets.token_hex(16), now_ms)) as writer:
+        async for page in source.pages():
+            for item in page:
+                expires_at_ms = 0 if item.expires_s == inf else int((zero_s + item.expires_s) * 1000)
+                try:
+                    writer.add(
+                        Entry(validation.key(item.key.encode()), version, item.value, item.content_type, expires_at_ms)
+                    )
+                except BadRequest as refusal:
+                    report.refuse(item.key, refusal)
+            report.written = writer.tail.keys
+            report.advance("copying", report.written)
+        writer.tail.lacks = all_but(source.prefix)
+        return writer.finish()
+
+
+def _zero_s() -> float:
+    """The Unix time at which the monotonic clock began."""
+    return SystemClock().wall_ms() / 1000 - monotonic()

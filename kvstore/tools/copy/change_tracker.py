@@ -1,0 +1,98 @@
+"""Changed: which keys of the source were written, and the proof that none is left out.
+
+Silence proves nothing, so drain() asks. A store that gives ids with its news is watched anew from the last, until it
+says that it is current. Any other tells events in the order of their writes, and a probe is sent through it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, Callable
+from contextlib import aclosing, suppress
+from math import inf
+
+from kvstore.backends.events import News
+from kvstore.cluster.runtime.tasks import Tasks, until
+from kvstore.errors import ReadTimedOut
+from kvstore.tools.copy.endpoint import MAY_PASS, NO_PROBE, PAUSE_S, Side, is_probe
+
+BYTES_MAX, KEY_BYTES = 128 << 20, 100
+"""Of the keys that wait, each counted with the second beside its length: about a million."""
+
+
+class Changed:
+    """From when it is entered; an async context manager. Raises KvstoreError."""
+
+    def __init__(self, source: Side) -> None:
+        self._source, self._tasks = source, Tasks()
+        self._keys: set[str] = set()
+        self._probes: set[str] = set()
+        self._bytes, self._id, self._is_current = 0, "", False
+        self._failure: Exception | None = None
+        self.has_gap = False
+        """Others may have changed, too. Who begins to compare all keys sets it back."""
+
+    async def __aenter__(self) -> Changed:
+        await self._watch()
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self._tasks.cancel_all()
+
+    def take(self) -> set[str]:
+        """Those since the last call."""
+        if self._failure:
+            raise self._failure
+        keys, self._keys, self._bytes = self._keys, set(), 0
+        return keys
+
+    async def drain(self) -> None:
+        """Ends the watch. Then each write that was acknowledged before the call is to be taken, or it has a gap."""
+        try:
+            async with asyncio.timeout(self._source.patience_s):
+                await (self._resume() if self._id else self._send_probe())
+        except TimeoutError:
+            raise ReadTimedOut("The source did not tell its last changes in time.") from None
+        await self._tasks.cancel_all()
+
+    async def _resume(self) -> None:
+        await self._tasks.cancel_all()
+        self._is_current = False
+        while True:
+            with suppress(*MAY_PASS):
+                await self._watch()
+                break
+            await asyncio.sleep(PAUSE_S)
+        await self._until(lambda: self._is_current)
+
+    async def _send_probe(self) -> None:
+        try:
+            async with self._source.probe() as key:
+                await self._until(lambda: key in self._probes)
+        except NO_PROBE:
+            self.has_gap = True
+
+    async def _until(self, is_true: Callable[[], bool]) -> None:
+        await until(lambda: is_true() or self.has_gap or self._failure is not None, inf)
+
+    async def _watch(self) -> None:
+        stream = self._source.store.changes(self._source.prefix, self._id or None, with_values=False)
+        self._note(await anext(stream))
+        self._tasks.spawn(self._listen(stream), "watch the source")
+
+    async def _listen(self, stream: AsyncGenerator[News]) -> None:
+        try:
+            async with aclosing(stream):
+                async for news in stream:
+                    self._note(news)
+        except Exception as error:
+            self._failure = error
+
+    def _note(self, news: News) -> None:
+        for key in {event.key for event in news.events} - self._keys:
+            (self._probes if is_probe(key) else self._keys).add(key)
+            self._bytes += KEY_BYTES + len(key)
+        if news.is_reset or self._bytes > BYTES_MAX:
+            self._keys, self._bytes, self.has_gap = set(), 0, True
+        self._id = news.id
+        self._is_current |= news.is_current

@@ -1,0 +1,99 @@
+"""Ledger: which values an unfinished copy has brought to its target.
+
+Listings can't tell a key that the source has deleted meanwhile from one that was always the target's own. This can: it
+has eight bytes of a hash of each key with its value, noted before that is written. Losing it only leaves keys behind.
+
+This checkpoint file begins with a 16-byte header: MAGIC, then the format version as seven digits and a newline. The
+hashes follow. The first release wrote the same hashes without a header, and reads the header as two harmless hashes.
+"""
+
+from __future__ import annotations
+
+import os
+from collections import defaultdict
+from collections.abc import Iterable
+from hashlib import sha256
+from pathlib import Path
+from tempfile import TemporaryFile
+from typing import IO
+
+from kvstore.tools.copy.pairs import Item
+
+MARK_BYTES, READ_BYTES = 8, 1 << 20
+MAGIC, VERSION = b"KVCOPYCP", 1
+HEADER = MAGIC + b"%07d\n" % VERSION
+
+
+class UnknownCheckpointVersion(Exception):
+    """The checkpoint file has a format that this release cannot read. The file was not changed."""
+
+
+class Ledger:
+    """Raises OSError, and UnknownCheckpointVersion when it is opened."""
+
+    def __init__(self, *names: str) -> None:
+        """names: what tells this copy from others. Without any it lasts only as long as the process."""
+        self._path = _folder() / sha256(ascii(names).encode()).hexdigest()[:32] if names else None
+        self._file: IO[bytes] = self._path.open("a+b") if self._path else TemporaryFile("a+b")  # noqa: SIM115
+        self._marks: defaultdict[bytes, bytearray] = defaultdict(bytearray)
+        """By their first two bytes. Read only when somebody asks, and each once."""
+        try:
+            self._read_bytes = self._prepare()
+        except BaseException:
+            self._file.close()
+            raise
+
+    def _prepare(self) -> int:
+        """Check the header, or write it to a new file. Return the offset of the first hash."""
+        size = self._file.tell()
+        self._file.seek(0)
+        header = self._file.read(len(HEADER))
+        if len(header) < len(HEADER) and HEADER.startswith(header):  # The file is new, or a crash cut its header.
+            self._file.truncate(0)
+            self._file.write(HEADER)
+            self._file.flush()
+            return len(HEADER)
+        if header.startswith(MAGIC) and header != HEADER:
+            digits = header.removeprefix(MAGIC).strip()
+            version = f"format version {int(digits)}" if digits.isdigit() else "an unreadable format version"
+            raise UnknownCheckpointVersion(
+                f"the checkpoint file {self._path} has {version}, but this release of kvstore supports only version "
+                f"{VERSION}; nothing was copied. Resume with the release that began the copy, or remove the file "
+                "and add --delete"
+            )
+        self._file.truncate(size // MARK_BYTES * MARK_BYTES)  # A full disk may have cut the last hash.
+        return len(HEADER) if header == HEADER else 0
+
+    def note(self, items: Iterable[Item]) -> None:
+        """They are of the source."""
+        self._file.write(b"".join(map(_mark, items)))
+        self._file.flush()
+
+    def among(self, items: Iterable[Item]) -> set[str]:
+        """The keys of those that were noted."""
+        keys = {_mark(item): item.key for item in items}
+        self._file.seek(self._read_bytes)
+        while keys and (marks := self._file.read(READ_BYTES)):
+            self._read_bytes += len(marks)
+            for begin in range(0, len(marks), MARK_BYTES):
+                self._marks[marks[begin : begin + 2]] += marks[begin : begin + MARK_BYTES]
+        return {key for mark, key in keys.items() if mark in self._marks[mark[:2]]}
+
+    def forget(self) -> None:
+        """The copy is complete: from now on all that the target has is its own."""
+        if self._path:
+            self._path.unlink(missing_ok=True)
+
+    def close(self) -> None:
+        """Once."""
+        self._file.close()
+
+
+def _folder() -> Path:
+    folder = Path(os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state"), "kvstore", "copies")
+    folder.mkdir(0o700, parents=True, exist_ok=True)
+    return folder
+
+
+def _mark(item: Item) -> bytes:
+    return sha256(b"%b\0%b" % (item.key.encode(), item.value)).digest()[:MARK_BYTES]

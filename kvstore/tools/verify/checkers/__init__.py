@@ -1,0 +1,1 @@
+"""One module per promise. Each has `check(history, ...) -> Judgement`; kvstore.tools.verify.judge runs those that apply."""

@@ -1,0 +1,255 @@
+"""A cluster for faults to act on: a proxy before each peer address, clocks to bend, disks to fill and to lose."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+import os
+import random
+import shutil
+import signal
+import subprocess
+from collections.abc import AsyncIterator, Mapping
+from contextlib import asynccontextmanager
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import orjson
+
+from kvstore.api.addresses import Address
+from kvstore.api.paths import CLUSTER
+from kvstore.backends.cluster.nodes import Nodes, Request
+from kvstore.errors import KvstoreError
+from kvstore.tools.local.cluster import (
+    HOST,
+    PROXIED_PORT_OFFSET,
+    ClusterFailed,
+    LocalCluster,
+    free_layout,
+    plain_environment,
+)
+from kvstore.tools.local.node_process import NodePlan, dying_with
+from kvstore.tools.verify.faults.links import Links, Post
+
+DISK_BYTES_MIN, DISK_BYTES_A_STEP, DISK_BYTES_MAX = 48 << 20, 2 << 10, 512 << 20
+READY = b"mounted\n"
+TOOLS = ("unshare", "nsenter", "setpriv", "mount", "sh")
+
+
+class SmallDisk:
+    """A disk of a few megabytes that a node may have as its folder, without rights: a tmpfs in a user namespace.
+
+    A process that does nothing holds the namespaces, so that the disk outlives the node that is killed on it. The node
+    enters them; we reach its files through /proc/PID/root. It needs Linux with user namespaces, and unshare, nsenter
+    and setpriv of util-linux.
+    """
+
+    def __init__(self, folder: Path, steps: int) -> None:
+        """steps: of the run, which must not fill it by themselves."""
+        self._bytes = min(DISK_BYTES_MIN + steps * DISK_BYTES_A_STEP, DISK_BYTES_MAX)
+        self.folder = folder
+        """Where it is mounted, for who is inside."""
+        self._keeper: asyncio.subprocess.Process | None = None
+
+    async def mount(self) -> None:
+        """Raises OSError, which says why it can't be had here."""
+        if missing := [tool for tool in TOOLS if shutil.which(tool) is None]:
+            raise OSError(f"there is no {missing[0]} here")
+        self.folder.mkdir(parents=True, exist_ok=True)
+        script = 'mount -t tmpfs -o size="$1" kvstore "$2" && echo mounted && exec setpriv --pdeathsig KILL sleep inf'
+        self._keeper = await asyncio.create_subprocess_exec(
+            *("unshare", "--user", "--map-root-user", "--mount"),
+            *("sh", "-c", script, "sh", str(self._bytes), str(self.folder)),
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE,
+            process_group=0,
+            preexec_fn=dying_with(os.getpid()),
+        )
+        assert self._keeper.stdout is not None
+        assert self._keeper.stderr is not None
+        if await self._keeper.stdout.readline() != READY:
+            said = (await self._keeper.stderr.read()).decode(errors="replace").strip()
+            raise OSError(f"a disk can't be mounted in a user namespace here: {said}")
+
+    def inside(self, command: list[str]) -> list[str]:
+        """The command, run where the disk is mounted; it dies with us all the same."""
+        assert self._keeper is not None
+        enter = ["nsenter", "--preserve-credentials", "--user", "--mount", "--target", str(self._keeper.pid), "--"]
+        return [*enter, "setpriv", "--pdeathsig", "KILL", "--", *command]
+
+    @property
+    def outside(self) -> Path:
+        """The folder as we reach it."""
+        assert self._keeper is not None
+        return Path(f"/proc/{self._keeper.pid}/root{self.folder}")
+
+    def fill(self, leave: int = 256 << 10) -> None:
+        """Fills it but for about so many bytes. Raises OSError for anything but a disk that is full."""
+        with self._ballast.open("ab") as ballast:
+            while (size := shutil.disk_usage(self.outside).free - leave) > 0:
+                try:
+                    os.posix_fallocate(ballast.fileno(), os.fstat(ballast.fileno()).st_size, size)
+                except OSError as error:
+                    if error.errno != errno.ENOSPC:  # else the node was quicker: there is less room than that
+                        raise
+
+    def empty(self) -> None:
+        """There is room again."""
+        self._ballast.unlink(missing_ok=True)
+
+    async def close(self) -> None:
+        """It is gone, with all that is on it."""
+        if self._keeper is not None and self._keeper.returncode is None:
+            with contextlib.suppress(ProcessLookupError):
+                self._keeper.kill()
+            await self._keeper.wait()
+
+    @property
+    def _ballast(self) -> Path:
+        return self.outside / "ballast"
+
+
+STOP_WITHIN_S = 15.0
+LOOK_TIMEOUT_S = 1.0
+OPERATE_TIMEOUT_S = 20.0
+"""Longer than a node takes for any step of a change of members."""
+GUESTS = 2
+"""One to be replaced, and one to replace it."""
+TEST_CLOCK = "KVSTORE_TEST_CLOCK"
+
+
+class FaultyCluster(LocalCluster):
+    """Leaves no process behind; the folder stays."""
+
+    def __init__(self, folder: Path, nodes: int, *, dice: random.Random, small_disk: SmallDisk | None = None) -> None:
+        """dice: for what happens on the links. small_disk: of the last node. Raises ClusterFailed."""
+        layout, self._claim = free_layout(nodes + GUESTS)
+        layout = replace(layout, guests=GUESTS)
+        self.guests = layout.names()[nodes:]
+        """Nodes that come and go (members.py); they are started when they are needed."""
+        self.joined: set[str] = set()
+        """The guests that are members."""
+        self.epoch = 0
+        """The highest that a change of members has seen."""
+        self._folder, self.small_disk = folder, small_disk
+        posts = {
+            name: Post(
+                Address(HOST, layout.peer_port(index)), Address(HOST, layout.base_port + PROXIED_PORT_OFFSET + index)
+            )
+            for index, name in enumerate(layout.names())
+        }
+        self.links = Links(posts, dice)
+        super().__init__(self._exposed(plan, posts) for plan in layout.plans(folder, plain_environment()))
+        self._http = Nodes(list(self.urls.values()), is_patient=False)
+
+    @property
+    def names(self) -> list[str]:
+        """Those that are members all the time."""
+        return [name for name in self.processes if name not in self.guests]
+
+    @property
+    def members(self) -> list[str]:
+        """As the last change has left them."""
+        return [*self.names, *sorted(self.joined)]
+
+    def _exposed(self, plan: NodePlan, posts: Mapping[str, Post]) -> NodePlan:
+        """The node behind its proxy, with the clock and the disk that we give it."""
+        command = [*plan.command, "--peer-listen", str(posts[plan.name].behind)]
+        if self.small_disk is not None and self.small_disk.folder == plan.folder:
+            command = self.small_disk.inside(command)
+        clock = {TEST_CLOCK: str(self._clock_file(plan.name))}
+        return replace(plan, command=command, environment={**plan.environment, **clock})
+
+    @asynccontextmanager
+    async def running(self) -> AsyncIterator[None]:
+        """Its nodes are ready; afterwards they are killed, and the ports are given back."""
+        try:
+            self._http.open()
+            await self.links.start()
+            await self.start()
+            await self.wait_ready()
+            yield
+        finally:
+            for name in self.processes:
+                await self.kill(name)
+            await self.links.close()
+            await self._http.close()
+            if self.small_disk is not None:
+                await self.small_disk.close()
+            self._claim.close()
+
+    # -- what happens to nodes -------------------------------------------------------------------------------------
+
+    async def terminate(self, name: str) -> str:
+        """SIGTERM, and how it ended. Raises ClusterFailed when it does not."""
+        process = self.processes[name]
+        process.send(signal.SIGTERM)
+        try:
+            async with asyncio.timeout(STOP_WITHIN_S):
+                return await process.ended()
+        except TimeoutError:
+            raise ClusterFailed(f"{name} did not stop within {STOP_WITHIN_S:.0f} s of SIGTERM") from None
+
+    def bend(self, name: str, offset_ms: int) -> None:
+        """Sets the node's wall clock that far ahead, from one moment to the next."""
+        new = self._clock_file(name).with_suffix(".new")
+        new.write_text(str(offset_ms))
+        new.replace(self._clock_file(name))
+
+    def lose_folder(self, name: str) -> None:
+        """All that the node had on disk is gone, but for its log. It must not run."""
+        folder = self.processes[name].plan.folder
+        for entry in folder.iterdir():
+            if entry.is_dir():
+                shutil.rmtree(entry)
+            elif entry.name != "node.log":
+                entry.unlink()
+
+    def is_on_small_disk(self, name: str) -> bool:
+        """Whether its folder is a disk of its own."""
+        return self.small_disk is not None and self.small_disk.folder == self.processes[name].plan.folder
+
+    async def heal(self) -> None:
+        """Everything as it should be: links, clocks, disks, and every process running. Does not wait."""
+        self.links.heal()
+        if self.small_disk is not None:
+            self.small_disk.empty()
+        for name in self.names:
+            self.bend(name, 0)
+            self.processes[name].send(signal.SIGCONT)
+        await self.start()
+
+    async def operate(self, name: str, path: str, body: Mapping[str, str] | None = None) -> Any:
+        """What that node answers below /v1/cluster: to a GET, or to a POST of the body. Raises KvstoreError."""
+        path, url = CLUSTER + path, self.urls[name]
+        if body is None:
+            return await self._http.look(path, only=url, timeout_s=2 * LOOK_TIMEOUT_S)
+        headers = {"Content-Type": "application/json"}
+        request = Request("POST", path, headers=headers, body=orjson.dumps(body), only=url, is_timed=False)
+        return (await self._http.ask(request, OPERATE_TIMEOUT_S)).json()
+
+    # -- what is seen of nodes -------------------------------------------------------------------------------------
+
+    async def metric(self, name: str, series: str) -> float | None:
+        """The value of one series; None when the node does not answer."""
+        request = Request("GET", "/metrics", only=self.urls[name], is_timed=False)
+        try:
+            answer = await self._http.ask(request, LOOK_TIMEOUT_S)
+        except KvstoreError:
+            return None
+        lines = answer.body.decode().splitlines()
+        return next((float(line.rpartition(" ")[2]) for line in lines if line.startswith(series + " ")), None)
+
+    async def member(self, observer: str, name: str) -> dict[str, Any]:
+        """What a node says of one, itself or another: state, incarnation, ...; nothing when it does not answer."""
+        try:
+            page = await self._http.look(CLUSTER, only=self.urls[observer], timeout_s=LOOK_TIMEOUT_S)
+        except KvstoreError:
+            return {}
+        return next((member for member in page["members"] if member["name"] == name), {})
+
+    def _clock_file(self, name: str) -> Path:
+        return self._folder / f"{name}.clock"

@@ -1,0 +1,221 @@
+"""Faults of single nodes: processes that are killed, paused or started anew, disks that fail, clocks that are off."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+
+from kvstore.api.platforms import IS_POSIX
+from kvstore.tools.local.cluster import ClusterFailed
+from kvstore.tools.verify.faults.fault import Fault, NotNow
+
+if IS_POSIX:  # `verify --endpoints` imports this module on Windows too, but injects no faults
+    import resource
+
+WELL_WITHIN_S = 20.0
+"""Before a folder is lost: as long as a clock may be wrong that another fault has set."""
+FILE_BYTES_MAX = 16 << 10
+"""Below what a database and its log have from the start: the next write fails."""
+JUMPS_MS = (2_000, -2_000, 4_000, 30_000, -30_000, 3_600_000, -3_600_000)
+"""Within the allowed offset (5 s by default), where the node goes on, and far beyond it, where it must not."""
+DRIFT_MS_MAX, DRIFT_STEP_MS, DRIFT_STEP_S = 4_000, 50, 0.1
+"""Half a second a second: a hundred thousand times what quartz does."""
+OFF_S = 0.3
+"""Heartbeats tell offsets more finely than that."""
+
+
+class Kill(Fault):
+    """kill -9, and a start on what is on the disk."""
+
+    name = "kill"
+
+    def draw(self) -> str:
+        return f"kill -9 {self._one()}"
+
+    async def begin(self) -> None:
+        await self._cluster.kill(self._victim)
+
+    async def end(self) -> None:
+        await self._cluster.start(self._victim)
+
+
+class Pause(Fault):
+    """SIGSTOP and SIGCONT: the process holds its connections, says nothing, and goes on as if no time had passed."""
+
+    name = "pause"
+    minimum_s = 2.5  # a heartbeat that is late once proves nothing to the others
+
+    def draw(self) -> str:
+        return f"SIGSTOP {self._one()}"
+
+    async def begin(self) -> None:
+        self._cluster.processes[self._victim].send(signal.SIGSTOP)
+
+    async def end(self) -> None:
+        self._cluster.processes[self._victim].send(signal.SIGCONT)
+
+
+class RollingRestart(Fault):
+    """SIGTERM to one node after another, each once the one before is ready again, as an operator would."""
+
+    name = "restart"
+
+    def draw(self) -> str:
+        self.victims = tuple(self._dice.sample(self._cluster.names, len(self._cluster.names)))
+        self._drained: list[str] = []
+        return f"SIGTERM and start again {', '.join(self.victims)}"
+
+    async def begin(self) -> None:
+        for name in self.victims:
+            if await self._cluster.terminate(name) == "exit code 0":
+                self._drained.append(name)
+            await self._cluster.start(name)
+            await self._cluster.wait_ready([name])
+
+    async def look(self) -> str | None:
+        are_all = len(self._drained) == len(self.victims)
+        return f"{', '.join(self._drained)} drained and ended" if are_all else None
+
+    async def end(self) -> None:
+        """All of it is done already."""
+
+
+class LostFolder(Fault):
+    """A node is killed and its folder wiped: it comes back as one that has forgotten all it promised."""
+
+    name = "wipe"
+    loses_a_disk = True
+
+    def draw(self) -> str:
+        if self._cluster.is_on_small_disk(self._one()):  # a mount can't be removed, and others do as well
+            self._only(self._cluster.names[0])
+        return f"kill -9 {self._victim} and lose its folder"
+
+    async def begin(self) -> None:
+        """Only while all are well: two nodes that have forgotten are more than a majority of three can do without."""
+        try:
+            await self._cluster.wait_ready(within_s=WELL_WITHIN_S)
+        except ClusterFailed as failed:
+            raise NotNow(str(failed)) from failed
+        self._before = await self._incarnation()
+        await self._cluster.kill(self._victim)
+        self._cluster.lose_folder(self._victim)
+        await self._cluster.start(self._victim)
+
+    async def look(self) -> str | None:
+        now = await self._incarnation()
+        return f"{self._victim} came back as a new incarnation" if now not in {None, self._before} else None
+
+    async def end(self) -> None:
+        """It learns anew by itself."""
+
+    async def _incarnation(self) -> str | None:
+        return (await self._cluster.member(self._victim, self._victim)).get("incarnation")
+
+
+class DiskFull(Fault):
+    """The small disk of the last node is filled up. See SmallDisk for how it comes to have one."""
+
+    name = "disk-full"
+    minimum_s = 1.5
+
+    def draw(self) -> str:
+        return f"the disk of {self._only(self._cluster.names[-1])} is full"
+
+    async def begin(self) -> None:
+        if (disk := self._cluster.small_disk) is None:
+            raise NotNow("no node has a disk of its own")
+        self._disk = disk
+        self._disk.fill()
+
+    async def look(self) -> str | None:
+        self._disk.fill()  # anew: a node whose disk is full makes room
+        is_full = await self._cluster.metric(self._victim, "kvstore_disk_full")
+        return f"{self._victim} was read-only" if is_full else None
+
+    async def end(self) -> None:
+        self._disk.empty()
+
+
+class DiskFails(Fault):
+    """Writes to the disk fail (a limit on the size of files is set from outside): the node must end, not go on."""
+
+    name = "disk-fails"
+    minimum_s = 1.0
+
+    def draw(self) -> str:
+        return f"writes to the disk of {self._one()} fail"
+
+    async def begin(self) -> None:
+        if not hasattr(resource, "prlimit"):
+            raise NotNow("limits of other processes can't be set on this system")
+        if self._cluster.processes[self._victim].pid is None:
+            raise NotNow(f"{self._victim} does not run")
+        self._limit_files(FILE_BYTES_MAX)
+
+    async def look(self) -> str | None:
+        process = self._cluster.processes[self._victim]
+        return None if process.pid is not None else f"{self._victim} ended: {await process.ended()}"
+
+    async def end(self) -> None:
+        """It is started again, on a disk that works; if it did not end, its limit goes."""
+        self._limit_files(None)
+        await self._cluster.start(self._victim)
+
+    def _limit_files(self, size: int | None) -> None:
+        """None: to what the system allows."""
+        if (pid := self._cluster.processes[self._victim].pid) is not None:
+            _, hard = resource.prlimit(pid, resource.RLIMIT_FSIZE)
+            resource.prlimit(pid, resource.RLIMIT_FSIZE, (hard if size is None else size, hard))
+
+
+class ClockJump(Fault):
+    """A wall clock is suddenly off, and later right again."""
+
+    name = "clock-jump"
+    minimum_s = 2.5
+
+    def draw(self) -> str:
+        victim = self._one()
+        self._jump_ms = self._dice.choice(JUMPS_MS)
+        return f"clock of {victim} jumps by {self._jump_ms / 1000:+g} s"
+
+    async def begin(self) -> None:
+        self._cluster.bend(self._victim, self._jump_ms)
+
+    async def look(self) -> str | None:
+        """A peer has measured that the clock is off."""
+        for observer in self._cluster.others(self._victim):
+            off_s = await self._cluster.metric(observer, f'kvstore_clock_offset_seconds{{peer="{self._victim}"}}')
+            if off_s is not None and abs(off_s) > OFF_S:
+                refused = await self._cluster.metric(self._victim, "kvstore_clock_refused")
+                return f"{observer} measured {off_s:+.1f} s" + (f"; {self._victim} stood back" if refused else "")
+        return None
+
+    async def end(self) -> None:
+        self._cluster.bend(self._victim, 0)
+
+
+class ClockDrift(ClockJump):
+    """A wall clock runs too fast or too slow, until it is set right."""
+
+    name = "clock-drift"
+    _drifting: asyncio.Task[None] | None = None
+
+    def draw(self) -> str:
+        victim = self._one()
+        self._sign = self._dice.choice((1, -1))
+        return f"clock of {victim} runs {'fast' if self._sign > 0 else 'slow'} by half"
+
+    async def begin(self) -> None:
+        self._drifting = asyncio.ensure_future(self._drift())
+
+    async def _drift(self) -> None:
+        for offset_ms in range(DRIFT_STEP_MS, DRIFT_MS_MAX, DRIFT_STEP_MS):
+            self._cluster.bend(self._victim, self._sign * offset_ms)
+            await asyncio.sleep(DRIFT_STEP_S)
+
+    async def end(self) -> None:
+        if self._drifting is not None:
+            self._drifting.cancel()
+        await super().end()

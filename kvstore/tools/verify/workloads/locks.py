@@ -1,0 +1,107 @@
+"""Locks and votes, by several clients.
+
+lock    they take turns, write under their fences, and now and then sleep through their lease
+vote    they propose at the same moment; one wins, for ever, and everyone is told the same
+"""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+
+from kvstore.tools.verify.history import Kind
+from kvstore.tools.verify.workloads.keys import version_of
+from kvstore.tools.verify.workloads.worker import Looks, Told, Worker, Workload
+from kvstore.values import Decision, Fence, Lease
+
+LOCKS = 2
+LEASE_S = 2.0
+WAIT_S = 1.0
+"""For the lock, at most; who waits longer has nothing to do meanwhile."""
+SLEEPS, SLEEP_S = 0.05, 1.6 * LEASE_S
+"""How often a holder is like one that is paused for longer than its lease, and writes once it is awake."""
+RENEWS = 0.3
+
+
+class Locks(Workload):
+    """A few locks, each of which guards a key by fences."""
+
+    name = "lock"
+
+    async def step(self, worker: Worker) -> None:
+        """Takes a lock, writes under it, gives it back."""
+        number, owner = worker.dice.randrange(LOCKS), f"p{worker.process}"
+        lock = f"{self._prefix}lock-{number}"
+        request = partial(
+            worker.store.acquire, lock, owner=owner, ttl_s=LEASE_S, wait_s=WAIT_S, permits=1, timeout_s=None
+        )
+        taken = await worker.call(
+            Kind.ACQUIRE, lock, request, lambda lease: {"fence": lease.fence}, owner=owner, ttl=LEASE_S
+        )
+        if taken.result is not None:
+            await self._hold(worker, lock, f"{self._prefix}guarded-{number}", taken.result)
+
+    async def _hold(self, worker: Worker, lock: str, guarded: str, lease: Lease) -> None:
+        await self._write(worker, lock, guarded, lease)
+        if worker.dice.random() < SLEEPS:
+            await asyncio.sleep(SLEEP_S)
+            await self._write(worker, lock, guarded, lease)
+        elif worker.dice.random() < RENEWS:
+            request = partial(worker.store.renew, lock, lease.token, timeout_s=None)
+            await worker.call(Kind.RENEW, lock, request, fence=lease.fence, ttl=LEASE_S)
+            await self._write(worker, lock, guarded, lease)
+        request = partial(worker.store.release, lock, lease.token, timeout_s=None)
+        await worker.call(Kind.RELEASE, lock, request, fence=lease.fence)
+
+    async def _write(self, worker: Worker, lock: str, guarded: str, lease: Lease) -> None:
+        value, fence = worker.new_value(), Fence(lock, lease.fence)
+        request = partial(worker.client.put, guarded, value, fence=fence, consistency="strong")
+        await worker.call(Kind.FENCED_PUT, guarded, request, version_of, value=value, lock=lock, fence=lease.fence)
+
+
+CANDIDATES = 4
+"""Proposals for each vote."""
+READS = 0.25
+
+
+class Votes(Workload):
+    """One vote after another. Votes can't be deleted: their names hold the run's id, and they stay."""
+
+    name = "vote"
+
+    _proposals = 0
+
+    async def step(self, worker: Worker) -> None:
+        """Proposes, or asks who won."""
+        if self._proposals and worker.dice.random() < READS:
+            await self._look(worker, worker.dice.randrange(self._count))
+            return
+        name, candidate = self._vote(self._proposals // CANDIDATES), f"c{self._proposals}"
+        self._proposals += 1
+        await worker.call(
+            Kind.VOTE,
+            name,
+            lambda: worker.client.vote(name, candidate),
+            lambda decision: {"value": decision.winner},
+            value=candidate,
+        )
+
+    def final_looks(self, worker: Worker) -> Looks:
+        """Asks who won, vote by vote."""
+        return (self._look(worker, number) for number in range(self._count))
+
+    def _vote(self, number: int) -> str:
+        return f"{self._prefix}vote-{number}"
+
+    @property
+    def _count(self) -> int:
+        return -(-self._proposals // CANDIDATES)
+
+    async def _look(self, worker: Worker, number: int) -> Told[Decision | None]:
+        name = self._vote(number)
+        return await worker.call(
+            Kind.RESULT,
+            name,
+            lambda: worker.client.vote_result(name),
+            lambda decision: {"value": None if decision is None else decision.winner},
+        )
