@@ -146,7 +146,7 @@ def test_a_client_with_a_wrong_clock_uses_the_clock_of_etcd(
     db.put("before", "", ttl=600)
     with monkeypatch.context() as wrong:
         for module in ("calls", "etcd", "server_clock"):
-            wrong.setattr(f"kvstore.engines.{module}.wall_ms", lambda: int((time.time() + error_s) * 1000))
+            wrong.setattr(f"kvstore.backends.engines.{module}.wall_ms", lambda: int((time.time() + error_s) * 1000))
         db.put("during", "", ttl=600)
         assert held(db, "before").expires_in == pytest.approx(600, abs=120)
     assert held(db, "during").expires_in == pytest.approx(600, abs=120)

@@ -135,7 +135,7 @@ class Stories:
             "http.route": route,
             "url.path": path,
             "url.scheme": visit.service.scheme,
-            "kvstore.server.node": self._node,
+            "kvstore.node": self._node,
             "kvstore.consistency": str(visit.level),
             "kvstore.request_id": visit.request_id,
         }

@@ -83,7 +83,7 @@ class Exported:
         for one in spans:
             child = self._tracer.start_span(one.what, parent, start_time=self._zero_ns + int(one.start_ms * 1e6))
             child.set_attributes(
-                {"kvstore.server.node": one.node, "kvstore.cause": one.cause.value, "kvstore.awaited": one.awaited}
+                {"kvstore.node": one.node, "kvstore.cause": one.cause.value, "kvstore.awaited": one.awaited}
             )
             child.end(self._zero_ns + int(one.end_ms * 1e6))
             Exported(self._tracer, child, self._zero_ns).add(one.spans)
