@@ -5,9 +5,9 @@ Commands are imported when they are called, so that a node starts without paying
 
 from __future__ import annotations
 
-from kvstore.cli import ending
+from kvstore.cli.common import signals
 
-with ending.heeding_signals():  # Ctrl-C may come while the rest is imported
+with signals.heeding_signals():  # Ctrl-C may come while the rest is imported
     import gc
     import importlib
     import os
@@ -18,50 +18,53 @@ with ending.heeding_signals():  # Ctrl-C may come while the rest is imported
     from click.core import ParameterSource
 
     from kvstore.api.platforms import IS_POSIX
-    from kvstore.cli.choices import DEFAULT_ENDPOINTS, Choices
-    from kvstore.cli.errors import CommandFailed, ExitCode, advice_on, exit_code_of, in_words, not_on_windows
-    from kvstore.cli.options import OUTPUTS, credentials_options, file_flag, option
-    from kvstore.cli.output import NotShown, note, prepare_streams
+    from kvstore.cli.common.errors import CommandFailed, ExitCode, advice_on, exit_code_of, in_words, not_on_windows
+    from kvstore.cli.common.global_options import DEFAULT_ENDPOINTS, Choices
+    from kvstore.cli.common.options import OUTPUTS, credentials_options, file_flag, option
+    from kvstore.cli.common.output import NotShown, note, prepare_streams
     from kvstore.errors import KvstoreError
 
 COMMANDS = {
-    "serve": "kvstore.cli.local.serve",
-    "dev": "kvstore.cli.local.dev",
-    "demo": "kvstore.cli.demo.command",
-    "put": "kvstore.cli.data.keys",
-    "get": "kvstore.cli.data.keys",
-    "delete": "kvstore.cli.data.keys",
-    "list": "kvstore.cli.data.prefixes",
-    "exists": "kvstore.cli.data.keys",
-    "count": "kvstore.cli.data.prefixes",
-    "incr": "kvstore.cli.data.edits",
-    "append": "kvstore.cli.data.edits",
-    "touch": "kvstore.cli.data.edits",
-    "getset": "kvstore.cli.data.edits",
-    "txn": "kvstore.cli.data.txn",
-    "watch": "kvstore.cli.data.watch",
-    "lock": "kvstore.cli.locking.commands",
-    "vote": "kvstore.cli.locking.commands",
-    "elect": "kvstore.cli.locking.commands",
-    "import": "kvstore.cli.transfer.commands",
-    "export": "kvstore.cli.transfer.commands",
-    "backup": "kvstore.cli.backups.commands",
-    "restore": "kvstore.cli.backups.commands",
-    "copy": "kvstore.cli.copying.command",
-    "status": "kvstore.cli.cluster",
-    "top": "kvstore.cli.top.command",
-    "cluster": "kvstore.cli.members.commands",
-    "token": "kvstore.cli.tokens",
-    "certs": "kvstore.cli.certs",
-    "health": "kvstore.cli.health",
-    "replicas": "kvstore.cli.cluster",
-    "trace": "kvstore.cli.trace",
-    "repair": "kvstore.cli.cluster",
-    "check": "kvstore.cli.checking.command",
-    "verify": "kvstore.cli.verification.command",
+    "serve": "kvstore.cli.commands.serve",
+    "dev": "kvstore.cli.commands.dev",
+    "demo": "kvstore.cli.commands.demo.command",
+    "put": "kvstore.cli.commands.get",
+    "get": "kvstore.cli.commands.get",
+    "delete": "kvstore.cli.commands.get",
+    "list": "kvstore.cli.commands.list",
+    "exists": "kvstore.cli.commands.get",
+    "count": "kvstore.cli.commands.list",
+    "incr": "kvstore.cli.commands.incr",
+    "append": "kvstore.cli.commands.incr",
+    "touch": "kvstore.cli.commands.incr",
+    "getset": "kvstore.cli.commands.incr",
+    "txn": "kvstore.cli.commands.txn",
+    "watch": "kvstore.cli.commands.watch",
+    "lock": "kvstore.cli.commands.lock.command",
+    "vote": "kvstore.cli.commands.lock.command",
+    "elect": "kvstore.cli.commands.lock.command",
+    "import": "kvstore.cli.commands.import_export.command",
+    "export": "kvstore.cli.commands.import_export.command",
+    "backup": "kvstore.cli.commands.backup.command",
+    "restore": "kvstore.cli.commands.backup.command",
+    "copy": "kvstore.cli.commands.copy.command",
+    "status": "kvstore.cli.commands.status",
+    "top": "kvstore.cli.commands.top.command",
+    "cluster": "kvstore.cli.commands.cluster.command",
+    "token": "kvstore.cli.commands.token",
+    "certs": "kvstore.cli.commands.certs",
+    "health": "kvstore.cli.commands.health",
+    "replicas": "kvstore.cli.commands.status",
+    "trace": "kvstore.cli.commands.trace",
+    "repair": "kvstore.cli.commands.status",
+    "check": "kvstore.cli.commands.check.command",
+    "verify": "kvstore.cli.commands.verify.command",
 }
 """Which module holds a command, in the order that help shows them."""
-ON_A_FILE_TOO = ("kvstore.cli.data.", "kvstore.cli.locking.", "kvstore.cli.transfer.", "kvstore.cli.health")
+ON_A_FILE_TOO = (
+    *("put", "get", "delete", "list", "exists", "count", "incr", "append", "touch", "getset", "txn", "watch"),
+    *("lock", "vote", "elect", "import", "export", "health"),
+)
 POSIX_ONLY = ("serve", "dev", "demo", "check")
 """Commands that run a node or open its data directory. Their modules cannot be imported on Windows."""
 GC_OBJECTS = 50_000
@@ -120,7 +123,7 @@ def kvstore(context: click.Context, endpoints: str, output: str | None) -> None:
     6 outcome unknown, 7 not allowed, 8 no node reachable, 9 a check found a violation.
     """
     choices = context.ensure_object(Choices)
-    if choices.file is not None and not COMMANDS[str(context.invoked_subcommand)].startswith(ON_A_FILE_TOO):
+    if choices.file is not None and context.invoked_subcommand not in ON_A_FILE_TOO:
         raise click.UsageError(f"`kvstore {context.invoked_subcommand}` works on nodes only; leave --file out")
     choices.named, choices.output = endpoints, output
     choices.endpoints_from = context.get_parameter_source("endpoints") or ParameterSource.DEFAULT
@@ -130,9 +133,9 @@ def main() -> int:
     """The program: what the command line says is done, and its exit code returned, whatever comes from outside."""
     gc.set_threshold(GC_OBJECTS)
     prepare_streams()
-    ending.heed_signals()
+    signals.heed_signals()
     exit_code = run()
-    ending.is_over(exit_code)
+    signals.is_over(exit_code)
     gc.freeze()  # The process is about to exit. This spares it several collections over all loaded modules.
     return exit_code
 
@@ -144,7 +147,7 @@ def run() -> int:
         result = kvstore.main(prog_name="kvstore", standalone_mode=False, windows_expand_args=False)
         sys.stdout.flush()
     except (KeyboardInterrupt, click.Abort):
-        return ending.last_words()
+        return signals.last_words()
     except click.ClickException as error:
         error.show()
         return error.exit_code
@@ -157,13 +160,13 @@ def run() -> int:
     except NotShown as error:
         if error.reader_is_gone:  # `kvstore list | head`
             return ExitCode.READER_GONE
-        _complain(str(error), ending.known_of_the_change())
+        _complain(str(error), signals.known_of_the_change())
         return ExitCode.UNEXPECTED
     except Exception as error:
         if os.environ.get("KVSTORE_DEBUG"):
             traceback.print_exc()
         told = f"unexpected {type(error).__name__}: {error} (KVSTORE_DEBUG=1 shows where)"
-        _complain(told, ending.known_of_the_change())
+        _complain(told, signals.known_of_the_change())
         return ExitCode.UNEXPECTED
     return result if isinstance(result, int) else ExitCode.DONE
 

@@ -15,8 +15,8 @@ from pathlib import Path
 import click
 import msgspec
 
-from kvstore.cli.options import DURATION
-from kvstore.cli.progress import Progress
+from kvstore.cli.common.options import DURATION
+from kvstore.cli.common.progress import Progress
 from kvstore.tools.local.cluster import HOST, ClusterFailed, plain_environment
 from loadtests.cluster import LOCUST_OFFSET, LoadCluster, fresh_cluster, started
 from loadtests.profiles import PROFILES

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.cli.errors import ExitCode
+from kvstore.cli.common.errors import ExitCode
 from kvstore.cli.main import COMMANDS
 from kvstore.server.config.settings import SETTINGS, Setting
 

@@ -13,13 +13,13 @@ import pytest
 from click.core import ParameterSource
 
 from kvstore import errors
-from kvstore.cli.choices import Choices
-from kvstore.cli.data.asking import fence_of, is_meant_for_a_read
-from kvstore.cli.errors import ExitCode, exit_code_of
-from kvstore.cli.locking.command_process import CannotStart, descendants, refuse_what_is_missing
-from kvstore.cli.locking.commands import parsed, release_command
-from kvstore.cli.locking.run import OWNER_BYTES_MAX, default_owner, environment_of, grace_s_of, held, token_of
-from kvstore.cli.opening import with_store
+from kvstore.cli.commands.lock.command import parsed, release_command
+from kvstore.cli.commands.lock.run import OWNER_BYTES_MAX, default_owner, environment_of, grace_s_of, held, token_of
+from kvstore.cli.common.child_process import CannotStart, descendants, refuse_what_is_missing
+from kvstore.cli.common.connect import with_store
+from kvstore.cli.common.errors import ExitCode, exit_code_of
+from kvstore.cli.common.global_options import Choices
+from kvstore.cli.common.key_requests import fence_of, is_meant_for_a_read
 from kvstore.values import Fence
 
 DEFAULT, ENVIRONMENT, LINE = ParameterSource.DEFAULT, ParameterSource.ENVIRONMENT, ParameterSource.COMMANDLINE

@@ -13,10 +13,10 @@ from click.testing import CliRunner
 
 from kvstore.backends.cluster.responses import error_of_fields
 from kvstore.cli import main as program
-from kvstore.cli.errors import CommandFailed, ExitCode, exit_code_of
-from kvstore.cli.local.dev import BASE_PORT_MAX, NODES_MAX
+from kvstore.cli.commands.dev import BASE_PORT_MAX, NODES_MAX
+from kvstore.cli.common.errors import CommandFailed, ExitCode, exit_code_of
+from kvstore.cli.common.options import DURATION, option
 from kvstore.cli.main import COMMANDS
-from kvstore.cli.options import DURATION, option
 from kvstore.errors import NoNodeReachable, OutcomeUnknown
 from kvstore.server.config.settings import SETTINGS
 from kvstore.server.http.responses import CODES
@@ -86,7 +86,9 @@ sys.exit(f"imported {{heavy}}" if heavy else code)
 
 def test_signals_are_heeded_before_anything_slow_is_imported() -> None:
     """Until then Ctrl-C is a traceback of Python's own."""
-    program = "import sys; sys.path.insert(0, '.'); import kvstore.cli.ending; sys.exit('typing' in sys.modules)"
+    program = (
+        "import sys; sys.path.insert(0, '.'); import kvstore.cli.common.signals; sys.exit('typing' in sys.modules)"
+    )
     done = subprocess.run([sys.executable, "-S", "-c", program], cwd=Path(__file__).parents[2], check=False)
     assert done.returncode == 0
 

@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from kvstore.cli.output import RowStream, show_fields, show_rows, visible
+from kvstore.cli.common.output import RowStream, show_fields, show_rows, visible
 
 ROWS = [{"key": "a", "size": 1, "value": "\x1b[31mred\nline"}, {"key": "ü", "size": 0}]
 

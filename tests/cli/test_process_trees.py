@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.cli.locking.process_trees import running_trees
+from kvstore.cli.common.process_trees import running_trees
 
 
 @pytest.mark.skipif(not Path("/bin/ps").exists(), reason="ps is not installed")

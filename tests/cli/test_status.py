@@ -6,7 +6,7 @@ import asyncio
 from typing import Any
 
 from kvstore.backends.cluster.nodes import Nodes
-from kvstore.cli.cluster import Sighting, ask_everybody, mixed_protocols, purges_held_back
+from kvstore.cli.commands.status import Sighting, ask_everybody, mixed_protocols, purges_held_back
 from kvstore.errors import NoNodeReachable
 
 

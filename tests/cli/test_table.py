@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from rich.cells import cell_len
 
-from kvstore.cli.table import table_lines
+from kvstore.cli.common.table import table_lines
 
 TITLE = ["key", "version", "size", "content type"]
 REST = ["039c55df5dc00001", "12", "application/octet-stream"]

@@ -11,9 +11,17 @@ from typing import Any
 
 import pytest
 
-from kvstore.cli.errors import CommandFailed
-from kvstore.cli.transfer.source_folder import NOTES, OWN_FOLDER, SourceFile, Stored, Trouble, files_below, read_file
-from kvstore.cli.transfer.target_folder import TargetFolder
+from kvstore.cli.commands.import_export.source_folder import (
+    NOTES,
+    OWN_FOLDER,
+    SourceFile,
+    Stored,
+    Trouble,
+    files_below,
+    read_file,
+)
+from kvstore.cli.commands.import_export.target_folder import TargetFolder
+from kvstore.cli.common.errors import CommandFailed
 
 PLAIN = "application/octet-stream"
 SOON = datetime.now(UTC).replace(microsecond=0) + timedelta(hours=1)

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.cli import main as program
-from kvstore.cli.verification.verdicts import judge_aloud, show_judgement
+from kvstore.cli.commands.verify.render import judge_aloud, show_judgement
 from kvstore.tools.verify.history import History
 from tests.kvstore.verify.histories import Register, history, in_a_row, one, write_history
 

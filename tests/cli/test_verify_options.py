@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from kvstore.cli.errors import ExitCode
-from kvstore.cli.verification.command import WORKLOADS
+from kvstore.cli.commands.verify.command import WORKLOADS
+from kvstore.cli.common.errors import ExitCode
 from kvstore.tools.verify.runs import WORKLOADS as KNOWN
 from tests.cluster.cli_runner import Cli
 

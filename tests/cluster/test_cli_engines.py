@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.backends.file.store import FileStore
-from kvstore.cli.errors import ExitCode
+from kvstore.cli.common.errors import ExitCode
 from kvstore.errors import Unsupported
 from kvstore.tools.verify.runs import WORKLOADS
 from kvstore.tools.verify.workloads.needs import lacking

@@ -37,7 +37,7 @@ from kvstore.cli.main import main
 code = main()
 heavy = {
     "aiohttp", "yarl", "rich", "structlog", "cryptography", "opentelemetry", "prometheus_client", "sqlite3", "uvloop",
-    "kvstore.server.http", "kvstore.server.config.settings", "kvstore.cluster.protocol", "kvstore.backends.cluster.routing", "kvstore.client.sync_client",
+    "kvstore.server", "kvstore.cluster.protocol", "kvstore.backends.cluster.routing", "kvstore.client.sync_client",
 }.intersection(sys.modules)
 sys.exit(f"imported {heavy}" if heavy else code)
 """

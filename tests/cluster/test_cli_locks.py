@@ -16,7 +16,7 @@ from uuid import uuid4
 
 import pytest
 
-from kvstore.cli.locking.command_process import descendants
+from kvstore.cli.common.child_process import descendants
 from tests.cluster.cli_runner import Cli
 from tests.cluster.harness import ClusterHarness, clean_environment, is_running, kvstore_command, wait_until
 

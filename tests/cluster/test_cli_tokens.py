@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 import kvstore
-from kvstore.cli.errors import ExitCode
+from kvstore.cli.common.errors import ExitCode
 from tests.cluster.cli_runner import Cli
 from tests.cluster.harness import ClusterHarness, kvstore_command
 

@@ -15,8 +15,8 @@ from urllib.parse import urlencode
 
 import pytest
 
-from kvstore.cli.transfer.source_folder import NOTES
-from kvstore.cli.transfer.target_folder import TargetFolder
+from kvstore.cli.commands.import_export.source_folder import NOTES
+from kvstore.cli.commands.import_export.target_folder import TargetFolder
 from tests.cluster.cli_runner import Cli
 from tests.cluster.client import Client
 from tests.cluster.harness import ClusterHarness, kvstore_command, wait_until

@@ -16,7 +16,7 @@ import pytest
 
 import kvstore
 from kvstore.backends.cluster import blocking
-from kvstore.cli.errors import ExitCode
+from kvstore.cli.common.errors import ExitCode
 from kvstore.tls.authority import Authority
 from tests.cluster.cli_runner import Cli
 from tests.cluster.harness import ClusterHarness, wait_until

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.cli.errors import ExitCode
+from kvstore.cli.common.errors import ExitCode
 from tests.cluster.cli_runner import Cli
 from tests.cluster.client import Client, see_all, until_ok
 from tests.cluster.harness import ClusterHarness, wait_until

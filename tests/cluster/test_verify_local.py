@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.cli.errors import ExitCode
+from kvstore.cli.common.errors import ExitCode
 from kvstore.tools.verify.faults.schedule import GROUPS
 from kvstore.tools.verify.runs import WORKLOADS
 from tests.cluster.cli_runner import Cli

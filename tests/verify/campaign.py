@@ -24,7 +24,7 @@ from pathlib import Path
 from rich.console import Console
 from rich.table import Table
 
-from kvstore.cli.errors import ExitCode
+from kvstore.cli.common.errors import ExitCode
 from kvstore.tools.local.cluster import ClusterFailed
 from kvstore.tools.verify.faults.schedule import chosen_kinds
 from kvstore.tools.verify.history import History

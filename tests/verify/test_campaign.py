@@ -6,7 +6,7 @@ import time
 
 import pytest
 
-from kvstore.cli.errors import ExitCode
+from kvstore.cli.common.errors import ExitCode
 from kvstore.tools.verify.history import Kind, Recorder
 from tests.verify.campaign import TOGETHER, Row, code_of, line_of, markdown, parsed, verdicts_of
 

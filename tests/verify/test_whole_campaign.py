@@ -6,7 +6,7 @@ import time
 
 import pytest
 
-from kvstore.cli.errors import ExitCode
+from kvstore.cli.common.errors import ExitCode
 from tests.simulation.faults import Caught
 from tests.verify import whole_campaign
 from tests.verify.campaign import Row

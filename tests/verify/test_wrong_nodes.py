@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.cli.errors import ExitCode
-from kvstore.cli.progress import Progress
+from kvstore.cli.common.errors import ExitCode
+from kvstore.cli.common.progress import Progress
 from kvstore.tools.verify.formats import read_as
 from kvstore.tools.verify.judge import judge
 from kvstore.tools.verify.runs import Plan, run_on_nodes

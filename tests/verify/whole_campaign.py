@@ -26,7 +26,7 @@ from typing import Any, TypeVar
 from rich.console import Console
 from rich.table import Table
 
-from kvstore.cli.errors import ExitCode
+from kvstore.cli.common.errors import ExitCode
 from kvstore.tools.verify.runs import WORKLOADS
 from tests.simulation import faults
 from tests.simulation.campaign import SHOWN_MAX, Totals, one

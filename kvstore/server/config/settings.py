@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any
 
 from kvstore.api.addresses import Address, MemberAddress, parse_address, parse_host, parse_members, parse_name
-from kvstore.api.limits import VALUE_BYTES_MAX_MAX as VALUE_BYTES_MAX_MAX
+from kvstore.api.limits import VALUE_BYTES_MAX_MAX
 from kvstore.api.text_files import read_token
 from kvstore.api.text_values import any_path, bare, one_of, parts, path, seconds, secret, size, switch, whole_number
 from kvstore.cluster.model.consistency import Level

@@ -22,6 +22,7 @@ from aiohttp import web
 from multidict import CIMultiDictProxy, istr
 
 from kvstore.api import request_ids, sessions
+from kvstore.api.limits import VALUE_BYTES_MAX_MAX
 from kvstore.api.paths import BATCH, KEYS, LISTING, TOKENS
 from kvstore.cluster.admission.controller import FEW, Admission
 from kvstore.cluster.locks.service import ClusterLocks
@@ -33,7 +34,6 @@ from kvstore.server.auth.audit import AuditLog
 from kvstore.server.auth.failed_attempts import Attempts
 from kvstore.server.auth.keyring import ANYBODY, NOBODY
 from kvstore.server.auth.tokens import without_secrets
-from kvstore.server.config.settings import VALUE_BYTES_MAX_MAX
 from kvstore.server.http import event_source
 from kvstore.server.http.access import Access, Need, ReadTokensFirst, WrongToken
 from kvstore.server.http.audit import lines_of

@@ -1,0 +1,178 @@
+"""`kvstore token`: who may do what. A token is shown once, when it is made; the cluster keeps only its hash."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import sys
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, TextIO
+from urllib.parse import quote
+
+import click
+
+from kvstore.api.durations import duration_text, seconds_of
+from kvstore.api.paths import TOKENS, WHOAMI
+from kvstore.cli.common.connect import with_nodes
+from kvstore.cli.common.errors import CommandFailed, ExitCode, in_words
+from kvstore.cli.common.global_options import Choices
+from kvstore.cli.common.options import KEY, NewPath, Read, choices_options, nodes_options, option, output_option_saying
+from kvstore.cli.common.output import note, show_fields, show_rows, visible, wants_json
+from kvstore.cli.common.signals import change
+from kvstore.errors import OutcomeUnknown
+from kvstore.server.auth.rights import Grant
+
+if TYPE_CHECKING:
+    from kvstore.backends.cluster.nodes import Nodes
+
+TIMEOUT_S = 10.0
+"""Longer than a node tries: its own answer says more than silence."""
+NAME_CHARACTERS_MAX = 63
+
+Token = Mapping[str, Any]
+
+
+def _lifetime(text: str) -> float | None:
+    try:
+        return None if text == "never" else seconds_of(text)
+    except ValueError:
+        raise ValueError(f"{text!r} is no duration; write 30m (minutes), 12h, 90d or never") from None
+
+
+def _name(text: str) -> str:
+    """A token in its place is not sent: paths stand in the logs of proxies."""
+    if "kvs_" in text and len(text) > NAME_CHARACTERS_MAX:
+        raise ValueError("that is a token, not its name; `kvstore token whoami` with that token in use tells the name")
+    return str(KEY.convert(text, None, None))
+
+
+@click.group("token")
+@choices_options
+def token_command() -> None:
+    """Make, list and revoke the tokens that nodes ask for.
+
+    That takes a token with the right admin. The first is the root token: give the file that the nodes have as
+    --root-token-file with --token-file.
+    """
+
+
+@token_command.command("create")
+@click.argument("name", type=Read("name", _name))
+@option(
+    "--allow",
+    type=Read("right", Grant.parse),
+    multiple=True,
+    metavar="RIGHT:PREFIX",
+    help="read, write, lock or admin, for a prefix: read:app/. Once for each; none implies another.",
+)
+@option("--expires", type=Read("duration", _lifetime), help="After this time: 12h, 90d. Never if not said.")
+@option(
+    "--out", type=NewPath(path_type=Path), metavar="FILE", help="Write it to this new file, which only you may read."
+)
+@nodes_options
+@output_option_saying("json for all that is known of it; else the token alone, in a pipe too.")
+@click.pass_obj
+def create_command(
+    choices: Choices, *, name: str, allow: tuple[Grant, ...], expires: float | None, out: Path | None
+) -> None:
+    """Make the token NAME and print it, this once."""
+    wish = {"name": name, "allow": list(map(str, allow))}
+    out = None if str(out) == "-" else out
+    if expires is not None:
+        wish["expires"] = duration_text(expires)
+    if out is None:
+        made = _created(choices, wish)
+    else:
+        with _new_file(out) as file:
+            made = _created(choices, wish)
+            print(made.pop("token"), file=file)
+    if choices.output == "json":
+        show_fields(made, choices.output)
+    elif out is None:
+        print(made["token"])
+    sys.stdout.flush()
+    until = f"until {made['expires_at']}" if made["expires_at"] else "until it is revoked"
+    where = "Keep it: it is not shown again" if out is None else f"It stands in {out}, and nowhere else"
+    note(
+        f"The token {made['name']} has {' '.join(made['allow']) or 'no rights to keys (see --allow)'} {until}. {where}."
+    )
+
+
+def _created(choices: Choices, wish: Token) -> dict[str, Any]:
+    try:
+        return _changed(choices, "making the token", "POST", TOKENS, json.dumps(wish).encode())
+    except OutcomeUnknown as error:
+        advice = f"If `kvstore token list` shows {visible(wish['name'])}, nobody has it: revoke it, and make it anew"
+        raise CommandFailed(f"{in_words(error)} {advice}", ExitCode.UNKNOWN) from error
+
+
+@contextmanager
+def _new_file(path: Path) -> Iterator[TextIO]:
+    """Made before the token is, which would be lost if it could not be; gone again where the body fails."""
+    try:
+        descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+    except OSError as error:
+        told = f"--out: {path} can't be made ({error.strerror}), so no token was: name a new file"
+        raise CommandFailed(told, ExitCode.USAGE) from None
+    try:
+        with open(descriptor, "w") as file:
+            yield file
+    except BaseException as error:
+        path.unlink(missing_ok=True)
+        if isinstance(error, OSError):
+            told = f"the token was made, but {path} can't be written ({error.strerror}): revoke it, and make it anew"
+            raise CommandFailed(told) from None
+        raise
+
+
+@token_command.command("list")
+@choices_options
+@click.pass_obj
+def list_command(choices: Choices) -> None:
+    """Show the names of the tokens, their rights, and when they expire."""
+    tokens = with_nodes(choices, lambda nodes: nodes.look(TOKENS, timeout_s=TIMEOUT_S))["tokens"]
+    columns = ("name", "allow", "expires_at", "expired", "created_by")
+    show_rows("tokens", [_shown(token, choices) for token in tokens], columns, choices.output)
+
+
+@token_command.command("revoke")
+@click.argument("name", type=Read("name", _name))
+@choices_options
+@click.pass_obj
+def revoke_command(choices: Choices, *, name: str) -> None:
+    """Have every node refuse the token NAME within 5 seconds. Exit code 3 when there is none."""
+    gone = _changed(choices, "revoking the token", "DELETE", f"{TOKENS}/{quote(name, safe='')}")
+    show_fields({"name": gone["name"], "revoked": True}, choices.output)
+
+
+@token_command.command("whoami")
+@choices_options
+@click.pass_obj
+def whoami_command(choices: Choices) -> None:
+    """Show the name and the rights of the token in use."""
+    token = with_nodes(choices, lambda nodes: nodes.look(WHOAMI))
+    if token["name"] is None:
+        note("this node asks for no token, so anybody may do anything; --root-token-file closes it")
+    show_fields(_shown(token, choices), choices.output)
+
+
+def _changed(choices: Choices, what: str, method: str, path: str, body: bytes = b"") -> dict[str, Any]:
+    from kvstore.backends.cluster.nodes import Request  # noqa: PLC0415
+    from kvstore.backends.cluster.responses import read  # noqa: PLC0415 - see cli/opening.py
+
+    async def work(nodes: Nodes) -> dict[str, Any]:
+        headers = {"Content-Type": "application/json"} if body else {}
+        answer = await change(what, nodes.ask(Request(method, path, {}, headers, body, is_timed=False), TIMEOUT_S))
+        return read(answer, lambda said: dict(said.json()), is_read=False)
+
+    return with_nodes(choices, work)
+
+
+def _shown(token: Token, choices: Choices) -> Token:
+    if wants_json(choices.output):
+        return token
+    expires_at = re.sub(r"\.\d+", "", token["expires_at"] or "never")
+    return {**token, "allow": " ".join(token["allow"]) or "-", "expires_at": expires_at}

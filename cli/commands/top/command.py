@@ -1,0 +1,48 @@
+"""The command `top`."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import sys
+
+import click
+import msgspec
+
+from kvstore.cli.commands.top.source import Source
+from kvstore.cli.common.connect import with_nodes
+from kvstore.cli.common.global_options import Choices
+from kvstore.cli.common.options import DURATION, nodes_options, option, output_option_saying
+from kvstore.cli.common.output import show_fields
+
+INTERVAL_S_MIN = 0.1
+"""Each look is a question to every member."""
+
+
+@click.command("top")
+@option("--once", is_flag=True, help="Print one snapshot and end, as when piped.")
+@option("--interval", type=DURATION, default="1s", help="Between two looks: 500ms, 5s.")
+@nodes_options
+@output_option_saying("Tables, also when piped; or one snapshot as JSON.")
+@click.pass_obj
+def top_command(choices: Choices, once: bool, interval: float) -> None:
+    """Show requests and times live, and which node is slow.
+
+    `commit` is the time of a write to the disk, `link` a round trip to the nearest peer, `lag` how long the process
+    keeps things waiting (99 of 100). Errors are answers with a status of 500 or more. p50 and p99 are estimated from
+    the buckets of a histogram. q quits.
+    """
+    from kvstore.cli.commands.top.render import page  # noqa: PLC0415
+    from kvstore.cli.commands.top.screen import show_live  # noqa: PLC0415 - help does not pay for drawing
+
+    if interval < INTERVAL_S_MIN:
+        raise click.BadParameter(f"it is {INTERVAL_S_MIN}s at least", param_hint="--interval")
+    has_screen = sys.stdout.isatty() and os.environ.get("TERM") != "dumb"
+    if has_screen and not once and choices.output != "json":
+        with_nodes(choices, lambda nodes: show_live(Source(nodes), interval))
+        return
+    report = with_nodes(choices, lambda nodes: Source(nodes).report())
+    if choices.output == "json":
+        show_fields(msgspec.to_builtins(report), choices.output)
+    else:
+        print(page(report, shutil.get_terminal_size().columns).plain)

@@ -1,0 +1,74 @@
+"""`top` at a terminal: a screen of its own, drawn anew until q is pressed."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import sys
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+
+from rich.console import Console
+from rich.text import Text
+
+from kvstore.api.platforms import IS_POSIX
+from kvstore.cli.commands.top.render import page
+from kvstore.cli.commands.top.source import Source
+from kvstore.cli.common.errors import in_words
+from kvstore.cli.common.output import visible
+from kvstore.errors import KvstoreError
+
+if IS_POSIX:
+    import termios
+    import tty
+
+QUIT_KEY = "q" if IS_POSIX else "Ctrl-C"
+
+
+async def show_live(source: Source, interval_s: float) -> None:
+    """Returns at q. Raises KvstoreError if there is no first report; later trouble is shown, and outlasted."""
+    drawing = asyncio.create_task(_draw(source, interval_s))  # noqa: TID251 - it is waited for here
+    with _on_q(drawing.cancel):
+        await asyncio.wait([drawing])
+    if not drawing.cancelled():
+        drawing.result()
+
+
+async def _draw(source: Source, interval_s: float) -> None:
+    console = Console()
+    shown = page(await source.report(), console.width)
+    with console.screen() as screen:
+        while True:
+            screen.update(Text(f"kvstore top  {time.strftime('%X')}  {QUIT_KEY} quits", "bold"), shown)
+            await asyncio.sleep(interval_s)
+            try:
+                shown = page(await source.report(), console.width)
+            except KvstoreError as error:
+                shown = Text(f"{visible(in_words(error))}\nTrying again.", "bold red")
+
+
+@contextmanager
+def _on_q(leave: Callable[[], object]) -> Iterator[None]:
+    """Reads single keys meanwhile, where there is a keyboard."""
+    if not IS_POSIX or not sys.stdin.isatty():
+        yield
+        return
+    keyboard, loop = sys.stdin.fileno(), asyncio.get_running_loop()
+
+    def read() -> None:
+        typed = b""
+        with suppress(OSError):  # the terminal has gone
+            typed = os.read(keyboard, 64)
+        if not typed or b"q" in typed.lower():
+            leave()
+
+    before = termios.tcgetattr(keyboard)
+    tty.setcbreak(keyboard, termios.TCSANOW)
+    loop.add_reader(keyboard, read)
+    try:
+        yield
+    finally:
+        loop.remove_reader(keyboard)
+        with suppress(termios.error):
+            termios.tcsetattr(keyboard, termios.TCSANOW, before)

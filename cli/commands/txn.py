@@ -1,0 +1,142 @@
+"""`txn`: a transaction, written as the JSON that POST /v1/txn takes."""
+
+from __future__ import annotations
+
+import json
+from collections import Counter
+from collections.abc import Callable, Sequence
+from typing import Any, get_args
+from urllib.parse import unquote
+
+import click
+import msgspec
+from msgspec.structs import replace
+
+from kvstore.api.limits import BATCH_BODY_BYTES_MAX
+from kvstore.backends.arguments import checked, checked_comparison
+from kvstore.cli.common.global_options import Choices
+from kvstore.cli.common.key_requests import ask, described, fence_for, fence_of, fence_option, lifetime_of, version_of
+from kvstore.cli.common.options import Command, editing_options
+from kvstore.cli.common.output import show_rows, visible
+from kvstore.cli.common.value_files import read_file
+from kvstore.errors import KvstoreError
+from kvstore.values import Compare, Get, GetSet, Incr, Step, Touch
+
+_KINDS = {kind.__name__.lower(): kind for kind in get_args(Step)}
+
+
+class _Document(msgspec.Struct, forbid_unknown_fields=True):
+    compare: tuple[dict[str, Any], ...] = ()
+    operations: tuple[dict[str, Any], ...] = ()
+
+
+@click.command("txn", cls=Command)
+@click.argument("source", metavar="[JSON_FILE]", default="-")
+@fence_option
+@editing_options
+@click.pass_obj
+def txn_command(choices: Choices, *, source: str, fence: str | None) -> None:
+    """Compare, read and change several keys, all or nothing, as JSON_FILE or stdin says.
+
+    \b
+    {"compare": [{"key": "order/1", "exists": false}],
+     "operations": [{"op": "incr", "key": "stock", "by": -1, "min": 0},
+                    {"op": "put", "key": "order/1", "value": "Ada"}]}
+
+    A comparison has a version, exists or a value; op is get, put, delete, incr, append, touch or getset. Where one
+    does not hold, nothing is changed and the exit code is 4.
+    """
+    said, given = _document(source.removeprefix("@")), fence_for(choices, fence)
+    compare = _each("compare", said.compare, lambda members: checked_comparison(_made(Compare, members)))
+    steps = [replace(step, fence=step.fence or given) for step in _each("operations", said.operations, _step)]
+    only_reads = all(isinstance(step, Get) for step in steps) and choices.idempotency_key is None
+    try:
+        changes = "" if only_reads else "the transaction"
+        results = ask(choices, lambda store, terms: store.txn(compare, steps, terms), changes)
+    except KvstoreError as error:
+        if "key" in error.fields:
+            error.detail = f"at {visible(error.fields['key'])!r}: {error.detail}"
+        raise
+    show_rows("results", [*map(_row, steps, results)], ["key", "version", "value", "old"], choices.output)
+
+
+def _document(source: str) -> _Document:
+    """In UTF-8, with a byte order mark or without, or in UTF-16 as PowerShell saves it. A list is one of operations."""
+    try:
+        said = json.loads(read_file(source, BATCH_BODY_BYTES_MAX), object_pairs_hook=_unambiguous)
+        return msgspec.convert({"operations": said} if isinstance(said, list) else said, _Document)
+    except (ValueError, RecursionError, msgspec.ValidationError) as fault:
+        named = "standard input" if source == "-" else repr(source)
+        why = "save it as UTF-8" if isinstance(fault, UnicodeError) else fault
+        raise click.UsageError(f"nothing was done: {named} is not the JSON of a transaction: {why}") from None
+
+
+def _unambiguous(members: list[tuple[str, Any]]) -> dict[str, Any]:
+    if twice := [name for name, count in Counter(name for name, _ in members).items() if count > 1]:
+        raise ValueError(f"{twice[0]!r} stands twice in one object")
+    return dict(members)
+
+
+def _each(name: str, written: Sequence[dict[str, Any]], read: Callable[[dict[str, Any]], Any]) -> list[Any]:
+    made = []
+    for place, members in enumerate(written):
+        try:
+            made.append(read(members))
+        except (ValueError, KvstoreError) as fault:
+            raise click.UsageError(f"nothing was done: {name}[{place}]: {fault}") from None
+    return made
+
+
+def _step(members: dict[str, Any]) -> Any:
+    if (kind := _KINDS.get(str(members.pop("op", "")))) is None:
+        raise ValueError(f"op is one of {', '.join(_KINDS)}")
+    return checked(_made(kind, members))
+
+
+def _made(kind: type[msgspec.Struct], members: dict[str, Any]) -> Any:
+    """Raises ValueError."""
+    fields: dict[str, Any] = {}
+    for name, said in members.items():
+        field = "value" if name == "value_base64" else name
+        if field in fields or field not in kind.__struct_fields__:
+            raise ValueError(f"{name!r} has no place here; it takes one each of {', '.join(kind.__struct_fields__)}")
+        try:
+            fields[field] = _field(name, said)
+        except (ValueError, msgspec.ValidationError) as fault:
+            raise ValueError(f"{name}: {fault}") from None
+    try:
+        return kind(**fields)
+    except TypeError as missing:
+        raise ValueError(str(missing)) from None
+
+
+def _field(name: str, said: object) -> object:
+    match name:
+        case "by" | "min" | "max":
+            return msgspec.convert(said, int)
+        case "create" | "keep_ttl" | "exists":
+            return msgspec.convert(said, bool)
+        case "value_base64":
+            return msgspec.convert(said, bytes)
+        case "version" if said is None:
+            return None
+        case "version" | "if_match":
+            return version_of(msgspec.convert(said, str))
+        case "ttl":
+            return lifetime_of(str(said))
+        case "fence":
+            return fence_of(unquote(msgspec.convert(said, str)), {})
+    return msgspec.convert(said, str)
+
+
+def _row(step: Step, result: Any) -> dict[str, Any]:
+    match step:
+        case Get():
+            return {"key": step.key, "version": None} if result is None else described(result)
+        case GetSet():
+            return {"key": step.key, "old": result and described(result)}
+        case Incr():
+            return {"key": step.key, "value": result}
+        case Touch():
+            return {"key": step.key, "expires_in": step.ttl}
+    return {"key": step.key, "version": result.version}

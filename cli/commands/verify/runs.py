@@ -1,0 +1,242 @@
+"""Runs that make a history, against running nodes or a cluster of our own; then they are judged and told."""
+
+from __future__ import annotations
+
+import os
+import secrets
+import shutil
+import tempfile
+from collections.abc import Iterable, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from msgspec import structs
+
+from kvstore.api.addresses import kind_of, without_user
+from kvstore.api.paths import WHOAMI
+from kvstore.backends.cluster.nodes import LOOK_TIMEOUT_S, Nodes
+from kvstore.backends.cluster.requests import transaction_of
+from kvstore.backends.store import Terms
+from kvstore.cli.commands.status import ask_each, nobody_among
+from kvstore.cli.commands.verify.render import judge_aloud, show_judgement
+from kvstore.cli.common.engines import troubles_of
+from kvstore.cli.common.errors import CommandFailed, ExitCode
+from kvstore.cli.common.output import note, print_table
+from kvstore.cli.common.progress import Progress
+from kvstore.cli.common.signals import run
+from kvstore.client.stores import store_at
+from kvstore.errors import BadRequest, KvstoreError, NoNodeReachable, NotAllowed
+from kvstore.server.auth.rights import Grant, Right, Rights
+from kvstore.tools.local.cluster import ClusterFailed
+from kvstore.tools.verify.faults.fault import Fault
+from kvstore.tools.verify.faults.schedule import chosen_kinds
+from kvstore.tools.verify.history import History, Outcome
+from kvstore.tools.verify.runs import NEWER, Plan, Result, Watcher, run_local, run_on_nodes
+from kvstore.tools.verify.verdict import Verdict
+from kvstore.tools.verify.workloads.needs import lacking
+from kvstore.values import Get
+
+NEEDS_COPIES = "convergence"
+Survey = tuple[dict[str, str], dict[str, str]]
+"""The members' addresses by name; and by workload, why it is skipped."""
+
+
+def verify_running(
+    endpoints: Sequence[str] | None,
+    output: str | None,
+    *,
+    workload: Sequence[str],
+    time_s: float | None,
+    rate: int | None,
+    seed: int | None,
+    data: Path | None,
+    nodes: str,
+    faults: str,
+    **more: Any,
+) -> ExitCode:
+    """Loads these nodes, or a cluster of our own while faults act, and judges what the clients saw."""
+    try:
+        kinds = [] if endpoints is not None else chosen_kinds(faults)
+    except ValueError as error:
+        raise CommandFailed(f"--faults: {error}", ExitCode.USAGE) from None
+    run_id = secrets.token_hex(4)
+    plan = Plan(
+        _folder(data, run_id),
+        time_s or (60.0 if endpoints is None else 30.0),
+        run_id,
+        workload,
+        rate=rate or (110 if endpoints is None else 150),
+        seed=secrets.randbelow(2**32) if seed is None else seed,
+        nodes=int(nodes),
+        faults=kinds,
+        **more,
+    )
+    try:
+        with Progress(every_s=5.0) as progress:
+            result = run(_on_our_own(plan, progress) if endpoints is None else _against(plan, endpoints, progress))
+    except KeyboardInterrupt:
+        if not plan.keep:
+            shutil.rmtree(plan.folder / "nodes", ignore_errors=True)
+        how = f"; `kvstore verify --history {plan.history}` does that" if plan.history.exists() else ""
+        raise CommandFailed(f"ended before its end, so nothing was judged{how}", ExitCode.INTERRUPTED) from None
+    return _conclude(plan, result, output)
+
+
+def _folder(data: Path | None, run_id: str) -> Path:
+    """For what the run leaves."""
+    try:
+        if data is None:
+            return Path(tempfile.mkdtemp(prefix="kvstore-verify-"))
+        folder = data.absolute() / run_id
+        folder.mkdir(parents=True)
+    except OSError as error:
+        raise CommandFailed(f"no folder can be made for the history: {error}") from error
+    return folder
+
+
+async def _against(plan: Plan, endpoints: Sequence[str], watcher: Watcher) -> Result:
+    survey = _survey_nodes if kind_of(endpoints) == "cluster" else _survey_store
+    named, skipped = await survey(plan, endpoints)
+    for why in dict.fromkeys(skipped.values()):
+        watcher.say(f"skipped, since {why}: {', '.join(name for name in skipped if skipped[name] == why)}")
+    plan = replace(plan, workloads=[name for name in plan.workloads if name not in skipped])
+    result = await run_on_nodes(plan if plan.workloads else replace(plan, time_s=0), named, watcher)
+    return replace(result, skipped=skipped)
+
+
+async def _survey_store(plan: Plan, members: Sequence[str]) -> Survey:
+    """Of an engine or a file. Raises KvstoreError where no member serves."""
+    troubles = await troubles_of(members, plan.credentials)
+    silent = [f"{without_user(member)} does not answer: {error}" for member, error in troubles.items()]
+    if not (serving := [member for member in members if member not in troubles]):
+        refusals = (error for error in troubles.values() if isinstance(error, NotAllowed | BadRequest))
+        raise next(refusals, NoNodeReachable(" ".join(silent)))
+    for reason in silent:
+        note(f"kvstore verify: {reason}")
+    skipped = await lacking(store_at(serving, plan.credentials, idempotent=False), plan.workloads, plan.prefix)
+    if NEEDS_COPIES in plan.workloads:
+        skipped[NEEDS_COPIES] = "only kvstore's own nodes show their replicas"
+    return {without_user(member): member for member in members}, skipped
+
+
+async def _survey_nodes(plan: Plan, endpoints: Sequence[str]) -> Survey:
+    async with Nodes(endpoints, plan.credentials, is_patient=False) as nodes:
+        sightings = await ask_each(nodes, nodes.endpoints)
+        if closed := [one.address for one in sightings if one.overview.get("authentication")]:
+            _require_rights(plan, (await nodes.look(WHOAMI, only=closed[0]))["allow"])
+        skipped = await _too_new(plan, nodes, [one.address for one in sightings if one.overview])
+    silent = [f"{one.address} does not answer: {one.ready}" for one in sightings if not one.overview]
+    if len(silent) == len(sightings):
+        raise nobody_among(sightings)
+    for reason in silent:
+        note(f"kvstore verify: {reason}")
+    if NEEDS_COPIES in plan.workloads and max(int(one.overview.get("n", 0)) for one in sightings) < 2:
+        skipped[NEEDS_COPIES] = "each key has one replica here, which is always equal to itself"
+    return {str(one.overview.get("node", one.address)): one.address for one in sightings}, skipped
+
+
+async def _too_new(plan: Plan, nodes: Nodes, addresses: Sequence[str]) -> dict[str, str]:
+    """The workloads that a node of an older version would refuse, or misunderstand."""
+    newer = [kind.name for kind in NEWER if kind.name in plan.workloads]
+    probe = transaction_of([], [Get(plan.prefix + name) for name in "ab"], Terms("strong"))
+    for address in addresses if newer else ():
+        try:
+            await nodes.ask(structs.replace(probe, only=address), LOOK_TIMEOUT_S)
+        except KvstoreError as error:
+            if error.status == 404 or error.code == "not-yet-supported":
+                return dict.fromkeys(newer, "a node runs an older version that lacks them")
+    return {}
+
+
+def _require_rights(plan: Plan, allowed: Iterable[str]) -> None:
+    """Raises CommandFailed where calls would be refused: a history of refusals is valid, and proves nothing."""
+    rights = Rights(map(Grant.parse, allowed))
+    needed = [Right.READ, Right.WRITE, *([Right.LOCK] if {"lock", "vote"} & set(plan.workloads) else [])]
+    if missing := [f"{right}:verify/" for right in needed if not rights.allow(right, plan.prefix.encode())]:
+        told = f"the token lacks {', '.join(missing)}, so nothing was run; `kvstore token create` makes another"
+        raise CommandFailed(told, ExitCode.NOT_ALLOWED)
+
+
+async def _on_our_own(plan: Plan, watcher: Watcher) -> Result:
+    watcher.say(f"a cluster of {plan.nodes} nodes of our own, {plan.time_s:g} s, seed {plan.seed}, in {plan.folder}")
+    try:
+        result = await run_local(plan, watcher)
+    except ClusterFailed as failed:
+        raise CommandFailed(f"the cluster did not come about: {failed}; its logs are in {plan.folder}") from failed
+    if not plan.keep and not result.owed:
+        shutil.rmtree(plan.folder / "nodes", ignore_errors=True)
+    return result
+
+
+def _conclude(plan: Plan, result: Result, output: str | None) -> ExitCode:
+    """Judges, tells, and says with which code to exit."""
+    history = History(result.history, str(plan.history))
+    note(f"kvstore verify: judging {len(history):,} operations")
+    judgement = judge_aloud(history)
+    code, in_a_word = _ending(judgement.verdict, result)
+    done, faults = _operation_rows(history), _fault_rows(result.faults)
+    more = {
+        "exit_code": int(code),
+        "run": plan.run_id,
+        "seed": plan.seed,
+        "history": os.fspath(plan.history),
+        "done": done,
+        "skipped": dict(result.skipped),
+        "faults": faults,
+        "not_seen_to_act": list(result.unseen),
+        "owed": list(result.owed),
+        "told": list(result.notes),
+    }
+    show_judgement(judgement, history, output=output, timeline=plan.folder / "timeline.html", more=more)
+    if output != "json":
+        skipped = [{"workload": name, "why": why} for name, why in result.skipped.items()]
+        for title, rows in (("What was done", done), ("Skipped", skipped), ("Faults", faults)):
+            if rows:
+                print(f"\n{title}")
+                print_table(rows, list(rows[0]))
+    for line in (*result.owed, *result.notes):
+        note(f"kvstore verify: {line}")
+    if result.unseen:
+        note(f"kvstore verify: inconclusive, for these faults were not seen to act: {', '.join(result.unseen)}")
+    note(f"kvstore verify: {in_a_word}; seed {plan.seed}, history in {plan.history}")
+    return code
+
+
+def _ending(verdict: Verdict, result: Result) -> tuple[ExitCode, str]:
+    """The exit code, and why it is that."""
+    if verdict is Verdict.VIOLATED:
+        return ExitCode.VIOLATION, "VIOLATED: a promise was broken"
+    if result.owed:
+        return ExitCode.VIOLATION, "VIOLATED: the healed cluster does not do all it should"
+    if verdict is Verdict.UNDECIDED:
+        return ExitCode.UNEXPECTED, "undecided"
+    if result.unseen:
+        return ExitCode.UNEXPECTED, "inconclusive: nothing was broken, but not all faults acted"
+    return ExitCode.DONE, "valid"
+
+
+def _operation_rows(history: History) -> list[dict[str, Any]]:
+    """How calls ended, workload by workload."""
+    counts: dict[str, dict[str, int]] = {}
+    for operation in history:
+        of_one = counts.setdefault(str(operation.more.get("workload", "")), dict.fromkeys(map(str, Outcome), 0))
+        of_one[operation.outcome] += 1
+    return [{"workload": name, **of_one} for name, of_one in counts.items()]
+
+
+def _fault_rows(faults: Iterable[Fault]) -> list[dict[str, Any]]:
+    """What each fault did, and what was seen of it."""
+    return [
+        {
+            "fault": one.name,
+            "what": one.says,
+            "seconds": round(one.end_s - one.begin_s, 1) if one.begin_s is not None and one.end_s is not None else None,
+            "calls_failed": one.failed,
+            "calls_slowed": one.slowed,
+            "acted": one.has_acted,
+            "seen": one.seen or one.why_not or "nothing",
+        }
+        for one in faults
+        if one.begin_s is not None or one.why_not is not None
+    ]

@@ -1,0 +1,110 @@
+"""Opens the nodes, engine or file that a command has chosen, and runs its work there."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager, nullcontext
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any, TypeVar
+
+import click
+
+from kvstore.cli.common.global_options import Choices
+from kvstore.cli.common.signals import run
+from kvstore.errors import NoNodeReachable, ReadTimedOut
+
+if TYPE_CHECKING:  # the client costs a fifth of a second, and `serve` and `--help` need none
+    from kvstore.backends.cluster.nodes import Nodes
+    from kvstore.backends.store import Store
+
+Result = TypeVar("Result")
+
+
+def with_nodes(choices: Choices, work: Callable[[Nodes], Awaitable[Result]]) -> Result:
+    """What `work` returns, run to its end on an event loop of its own. Raises what it raises.
+
+    Each node is asked once: a person is told at once what is wrong, and may try again.
+    """
+    from kvstore.backends.cluster.nodes import Nodes  # noqa: PLC0415
+
+    async def session() -> Result:
+        async with Nodes(choices.endpoints, choices.credentials, is_patient=False) as nodes:
+            with silence_as_unreachable():
+                return await work(nodes)
+
+    return run(session())
+
+
+@contextmanager
+def silence_as_unreachable() -> Iterator[None]:
+    """A read that no node said a word to is told as such."""
+    try:
+        yield
+    except ReadTimedOut as error:
+        if "tried" in error.fields:
+            raise NoNodeReachable(error.detail) from error
+        raise
+
+
+def with_store(
+    choices: Choices, work: Callable[[Store], Awaitable[Result]], *, is_patient: bool = True, only_reads: bool = False
+) -> Result:
+    """The same with a store: nodes, an engine or a file."""
+
+    async def session(store: Store) -> Result:
+        await store.open()
+        try:
+            return await work(store)
+        finally:
+            await store.close()
+
+    with for_reading(choices) if only_reads else nullcontext(choices) as chosen:
+        return run(session(store_of(chosen, is_patient=is_patient)))
+
+
+@contextmanager
+def for_reading(choices: Choices) -> Iterator[Choices]:
+    """Choices that make no file: in place of one that would be new, an empty one is read, and removed."""
+    file = choices.chosen_file()
+    if file is None or not _would_be_made(file):
+        yield choices
+        return
+    import tempfile  # noqa: PLC0415 - commands for nodes start faster without it
+
+    with tempfile.TemporaryDirectory(prefix="kvstore-") as folder:
+        yield replace(choices, named=f"file:{folder}/empty.db", file=None)
+
+
+def _would_be_made(file: str) -> bool:
+    """False, too, where it can't be: the store says why."""
+    from kvstore.storage.shared_file.filesystem_check import network_of  # noqa: PLC0415
+
+    path = os.path.realpath(file)
+    try:
+        os.stat(path)
+    except FileNotFoundError:
+        return file != ":memory:" and os.access(os.path.dirname(path), os.W_OK) and network_of(path) is None
+    except OSError:
+        pass
+    return False
+
+
+def store_of(choices: Choices, *, routing: bool = False, **how: Any) -> Store:
+    """The store of these choices, not yet open. how: see store_at(); routing pays for many requests only.
+
+    Raises UsageError.
+    """
+    from kvstore.client.stores import store_at  # noqa: PLC0415
+
+    file = choices.chosen_file()
+    if file is None:
+        with choices.reading_address():
+            return store_at(choices.named, choices.credentials, routing=routing, **how)
+    from kvstore.backends.file.store import FileStore  # noqa: PLC0415
+    from kvstore.backends.store import TIMEOUT_S  # noqa: PLC0415
+
+    try:
+        return FileStore(file, timeout_s=how.get("timeout_s", TIMEOUT_S))
+    except ValueError as error:
+        raise click.UsageError(f"--file: {error}") from error

@@ -1,0 +1,258 @@
+"""Options that several commands share, and the kinds of values they take.
+
+Every option is also an environment variable: `--if-match` is KVSTORE_IF_MATCH, `-r` is KVSTORE_R.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Callable, Sequence
+from typing import Any, TypeVar
+
+import click
+from click.core import ParameterSource
+
+from kvstore.api.durations import seconds_of
+from kvstore.cli.common.errors import GIVE_A_TOKEN
+from kvstore.cli.common.global_options import NEARNESS, SEEN_BY_OTHERS, Choices
+from kvstore.cli.common.output import note
+
+OUTPUTS = ("table", "json")
+LEVELS = ("strong", "weak", "eventual")
+
+Decorated = TypeVar("Decorated", bound=Callable[..., Any])
+
+_MARK = "\0"
+"""No argument of a process has one."""
+
+
+class Command(click.Command):
+    """A command whose arguments may begin with a dash where no option can be meant; else it says what to write."""
+
+    def make_parser(self, ctx: click.Context) -> Any:
+        """As ever; the parser does not see the dash of what is no option."""
+        parser = super().make_parser(ctx)
+        parse = parser.parse_args
+        known = {flag for parameter in self.get_params(ctx) for flag in parameter.opts}
+
+        def parse_marked(args: list[str]) -> tuple[dict[str, Any], list[str], list[click.Parameter]]:
+            found, left, order = parse([_MARK + word if self.is_argument(word, known) else word for word in args])
+            return {name: _unmarked(value) for name, value in found.items()}, _unmarked(left), order
+
+        parser.parse_args = parse_marked  # type: ignore[method-assign]
+        return parser
+
+    def is_argument(self, word: str, known: set[str]) -> bool:
+        """Whether the word is no option, although it begins with a dash: there is none with a digit or a sign."""
+        return word[:1] == "-" and len(word) > 1 and word[1] != "-" and not word[1].isalpha()
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """As ever. Raises UsageError."""
+        try:
+            return super().parse_args(ctx, args)
+        except click.NoSuchOption as error:
+            usage = " ".join([ctx.command_path, "--", *self.collect_usage_pieces(ctx)[1:]])
+            hint = f"If it is meant as it stands, write -- before the arguments: {usage}"
+            raise click.UsageError(f"{error.format_message()} {hint}", ctx) from None
+
+
+def _unmarked(value: Any) -> Any:
+    if isinstance(value, str):
+        return value.removeprefix(_MARK)
+    return type(value)(map(_unmarked, value)) if isinstance(value, list | tuple) else value
+
+
+def variable_of(flag: str) -> str:
+    """The environment variable of a flag: KVSTORE_IF_MATCH for --if-match."""
+    return "KVSTORE_" + flag.lstrip("-").replace("-", "_").upper()
+
+
+class _Option(click.Option):
+    """An option whose variable may come from an env file, with quotes and a carriage return that are no part of it."""
+
+    def resolve_envvar_value(self, ctx: click.Context) -> str | None:
+        """The variable's value; None where it is empty."""
+        text = super().resolve_envvar_value(ctx)
+        if text is None or isinstance(self.type, click.Path):  # see NewPath
+            return text
+        if self.type in (click.STRING, KEY):  # quotes may be meant
+            return text.rstrip("\r\n") or None
+        from kvstore.api.text_values import bare  # noqa: PLC0415 - only who sets one pays for it
+
+        return bare(text) or None
+
+
+def option(*flags: str, **settings: Any) -> Callable[[Decorated], Decorated]:
+    """A click option that is also read from the environment, under its longest flag's name."""
+    longest = max((flag.split("/")[0] for flag in flags if flag.startswith("-")), key=len)
+    settings.setdefault("show_default", bool(settings.get("default")))
+    return click.option(*flags, cls=_Option, envvar=variable_of(longest), **settings)
+
+
+def _name_nodes(context: click.Context, _: click.Parameter, value: str | None) -> None:
+    """They win over those before the command and over the environment."""
+    if value is not None:
+        choices = context.ensure_object(Choices)
+        choices.named, choices.endpoints_from = value, ParameterSource.COMMANDLINE
+
+
+_endpoints_option = click.option(
+    "--endpoints", metavar="LIST", expose_value=False, callback=_name_nodes, help="Whom to ask."
+)
+
+
+def _remember(context: click.Context, parameter: click.Parameter, value: Any) -> None:
+    """Keeps the value in Choices, under its own name: commands need no parameter for it."""
+    if value is not None:
+        setattr(context.ensure_object(Choices), str(parameter.name), value)
+
+
+def output_option_saying(text: str) -> Callable[[Decorated], Decorated]:
+    """`-o` behind the command, explained so; it wins over the one before it and over the environment."""
+    kind = click.Choice(OUTPUTS)
+    return click.option("-o", "--output", type=kind, expose_value=False, callback=_remember, help=text)
+
+
+class NewPath(click.Path):
+    """The path of a file or folder that is made where it is not there: the one that is meant, without stray quotes."""
+
+    def convert(
+        self, value: str | os.PathLike[str], param: click.Parameter | None, ctx: click.Context | None
+    ) -> str | bytes | os.PathLike[str]:
+        """Return the path, and warn if it looks like a mistake. An empty path is a usage error."""
+        from kvstore.api.text_values import any_path, suspicious_sign  # noqa: PLC0415 - only who names one pays for it
+
+        try:
+            path = str(any_path(str(value)))
+        except ValueError as wrong:
+            self.fail(f"{str(value)!r} can't be used: it must be {wrong}", param, ctx)
+        if (sign := suspicious_sign(path)) is not None:
+            note(f"kvstore: {path!r} does not exist yet; check that its {sign!r} is intended")
+        return super().convert(path, param, ctx)
+
+
+def _choose_file(context: click.Context, parameter: click.Parameter, value: str | None) -> None:
+    source = context.get_parameter_source(parameter.name or "")
+    choices = context.ensure_object(Choices)
+    if value is not None and source is not None and NEARNESS[source] >= NEARNESS[choices.file_from]:
+        choices.file, choices.file_from = value, source
+
+
+_FILE: dict[str, Any] = {
+    "type": NewPath(),
+    "metavar": "PATH",
+    "expose_value": False,
+    "callback": _choose_file,
+    "help": "Work on this file of this machine, in place of nodes.",
+}
+file_option = option("--file", **_FILE)
+file_flag = click.option("--file", **_FILE)
+"""The same without its variable."""
+
+
+class Read(click.ParamType):  # type: ignore[type-arg]  # generic from click 8.4 on; an older one will do
+    """A kind of value that a function reads from its text. What its ValueError says is told as a usage error."""
+
+    def __init__(self, name: str, read: Callable[[str], Any]) -> None:
+        self.name, self._read = name, read
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        """The value; one that was read already stays as it is."""
+        try:
+            return self._read(value) if isinstance(value, str) else value
+        except ValueError as fault:
+            self.fail(str(fault), param, ctx)
+
+
+def _key(text: str) -> str:
+    """What else makes a key good is the node's to say."""
+    try:
+        text.encode()
+    except UnicodeEncodeError:
+        raise ValueError("a key is UTF-8 text, and these bytes are not") from None
+    return text
+
+
+def _count(text: str) -> int | str:
+    """How many replicas."""
+    if text not in {"one", "quorum", "all"} and not re.fullmatch(r"[0-9]{1,4}", text):
+        raise ValueError(f"{text!r} is no number of replicas; write 2, one, quorum or all")
+    return int(text) if text.isdigit() else text
+
+
+DURATION = Read("duration", seconds_of)
+"""250ms, 2s or 1m, as seconds."""
+KEY = Read("key", _key)
+COUNT = Read("count", _count)
+
+
+def together(options: Sequence[Callable[[Decorated], Decorated]]) -> Callable[[Decorated], Decorated]:
+    """Several options as one decorator, shown in this order."""
+
+    def apply(command: Decorated) -> Decorated:
+        for decorate in reversed(options):
+            command = decorate(command)
+        return command
+
+    return apply
+
+
+def _refuse_token(_: click.Context, __: click.Parameter, value: str | None) -> None:
+    if value is not None:
+        raise click.UsageError(f"no option takes a token, {SEEN_BY_OTHERS}: {GIVE_A_TOKEN}")
+
+
+def _credential(flag: str, text: str) -> Callable[[Decorated], Decorated]:
+    name = flag.removeprefix("--").replace("-", "_")
+
+    def keep(context: click.Context, _: click.Parameter, value: str | None) -> None:
+        if value:
+            context.ensure_object(Choices).files[name] = value
+
+    return click.option(flag, f"own_{name}", metavar="FILE", expose_value=False, callback=keep, help=text)
+
+
+credentials_options = together(
+    [
+        _credential("--token-file", "Holds the token, unless KVSTORE_TOKEN does."),
+        _credential("--ca", "The authority of the nodes' certificates; the system's if not said."),
+        _credential("--cert", "A certificate, for nodes that ask for one."),
+        _credential("--key", "The private key of --cert."),
+        click.option("--token", "own_token", hidden=True, is_eager=True, expose_value=False, callback=_refuse_token),
+    ]
+)
+nodes_options = together([_endpoints_option, credentials_options])
+choices_options = together(
+    [
+        nodes_options,
+        output_option_saying("How to show the answer: a table at a terminal, JSON when piped, unless said."),
+    ]
+)
+store_options = together([file_option, choices_options])
+
+
+def _kept(*flags: str, **settings: Any) -> Callable[[Decorated], Decorated]:
+    return option(*flags, expose_value=False, callback=_remember, **settings)
+
+
+timeout_option = _kept("--timeout", type=DURATION, help="How long to try: 250ms, 2s, 1m. 5s if not said.")
+
+
+_level_option = _kept(
+    "--consistency", type=click.Choice(LEVELS), help="How much agreement to pay for; the cluster's default if not said."
+)
+_r_option = _kept("-r", type=COUNT, help="Replicas that must answer.")
+_w_option = _kept("-w", type=COUNT, help="Replicas that must have it on disk.")
+_receipt_option = _kept("--receipt", is_flag=True, help="Show on stderr what stood behind the answer.")
+_idempotency_option = _kept(
+    "--idempotency-key", help="The same command with this, within ten minutes, tells the same and changes nothing more."
+)
+asking_options = together([_level_option, _r_option, timeout_option, choices_options])
+reading_options = together([_receipt_option, asking_options])
+writing_options = together(
+    [_idempotency_option, _receipt_option, _level_option, _w_option, timeout_option, choices_options]
+)
+tracing_options = together([_level_option, _r_option, _w_option, timeout_option, choices_options])
+editing_options = together([_idempotency_option, _w_option, timeout_option, store_options])
+"""Of what is always strong."""

@@ -1,1 +1,0 @@
-"""Nodes on this machine: serve, and dev, which supervises several."""
