@@ -27,16 +27,16 @@ lint: $(VENV)/.develops
 
 # Builds the images and runs the containers, with each Compose that is installed; skipped where no engine answers.
 docker-test: $(VENV)/.develops
-	@$(BIN)/python -m pytest -rs tests/docker/up_and_down.py
+	@$(BIN)/python -m pytest -rs tests/e2e/docker/up_and_down.py
 
 # Every command of docs/production.md, as committed: on three containers with systemd and ssh, and with Compose.
 production-test: $(VENV)/.develops
-	@$(BIN)/python -m pytest -rs tests/docker/production.py
+	@$(BIN)/python -m pytest -rs tests/e2e/docker/production.py
 
 # Requests made from /openapi.json, good and bad: does a node take and answer exactly what it says?
 description: $(VENV)/.develops
 	@$(PIP) install --quiet schemathesis
-	@$(BIN)/python -m pytest -q --timeout=900 tests/cluster/description.py
+	@$(BIN)/python -m pytest -q --timeout=900 tests/e2e/server/openapi_conformance.py
 
 # The five benchmarks below, one after the other: about four minutes. Each prints a Markdown table.
 bench: $(VENV)/.develops
@@ -84,7 +84,7 @@ loadtest: $(VENV)/.develops
 
 # A node away, and a partition, with 100,000 keys: equal databases within a minute.
 convergence: $(VENV)/.develops
-	$(BIN)/python -m tests.cluster.convergence
+	$(BIN)/python -m tests.e2e.cluster.convergence
 
 # About an hour: random schedules of the protocol's pure parts, and crashes at each step of a change of members. Then,
 # within MINUTES and with one table at the end: simulated seeds, the proof that the simulator can fail, and every
@@ -96,9 +96,9 @@ FAULTS ?= all
 SECONDS ?= 20
 MINUTES ?= 240
 campaign: $(VENV)/.develops
-	@$(BIN)/python -m tests.protocol.campaign $$(( $(SEEDS) / 20 ))
+	@$(BIN)/python -m tests.simulation.protocol.campaign $$(( $(SEEDS) / 20 ))
 	@$(BIN)/python -m tests.simulation.crashes --jobs $(JOBS)
-	@$(BIN)/python -m tests.verify.whole_campaign --seeds $(SEEDS) --jobs $(JOBS) --faults $(FAULTS) \
+	@$(BIN)/python -m tests.e2e.verify.whole_campaign --seeds $(SEEDS) --jobs $(JOBS) --faults $(FAULTS) \
 	  --seconds $(SECONDS) --minutes $(MINUTES)
 
 clean:

@@ -24,7 +24,7 @@ from kvstore import AsyncClient, KvstoreError, connect
 from kvstore.tools.local.node_process import dying_with
 from loadtests.backups import fill
 from loadtests.cluster import fresh_cluster
-from tests.cluster.etcd import EtcdCluster
+from tests.support.etcd import EtcdCluster
 
 WRITERS = 8
 FOLLOW_S = 3.0

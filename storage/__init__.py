@@ -15,7 +15,7 @@ committed.
 Reading order: ballot, keyspace, record, engine (the interface, and its errors as a tree); group_commit (how many
 requests share one fsync). Then sqlite/: schema, integrity, rows (pure), folder, log_inspection, journals, thread,
 writer, scrub, reader, and engine, which holds them together. DESIGN.md says why. The engine's meaning in dictionaries
-is in tests/storage/memory_engine.py.
+is in tests/support/memory_engine.py.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Engine: what a node's durable memory must do, whatever it is made of.
 
 SqliteEngine keeps this contract, and so does its twin in memory that tests and the simulator can crash at any commit
-(tests/storage/memory_engine.py); both run through one suite, tests/contracts. An engine knows rows, not protocols: it
+(tests/support/memory_engine.py); both run through one suite, tests/contracts. An engine knows rows, not protocols: it
 writes what it is told to, unconditionally, and the acceptor above it decides.
 
 Everything is asynchronous and nothing here blocks the event loop.

@@ -25,7 +25,7 @@ from kvstore.storage.group_commit import GroupCommit
 from tests.simulation.loop import WALL_START_MS, Life, SimulationLoop
 from tests.simulation.network import ADDRESS, FIRST_PORT, Network, SimulatedTransport
 from tests.simulation.options import Options
-from tests.storage.memory_engine import MemoryEngine, MemoryFolder
+from tests.support.memory_engine import MemoryEngine, MemoryFolder
 
 Result = TypeVar("Result")
 CLUSTER_NAME = "simulation"

@@ -15,7 +15,7 @@ from kvstore.cluster.membership.peer_history import PEERS, PeerMemory
 from kvstore.cluster.model.consistency import Level, majority
 from kvstore.cluster.model.requests import WriteRequest
 from tests.simulation.machine import PLENTY_BYTES, RESERVE_BYTES, Machine, Process
-from tests.storage.memory_engine import MemoryFolder
+from tests.support.memory_engine import MemoryFolder
 
 if TYPE_CHECKING:
     from tests.simulation.world import World

@@ -50,7 +50,7 @@ from tests.simulation.trace import Trace
 from tests.simulation.transactors import TransactingHolder, Transactor
 from tests.simulation.trouble import Trouble
 from tests.simulation.weak_races import Race, Racer
-from tests.storage.memory_engine import MemoryFolder
+from tests.support.memory_engine import MemoryFolder
 
 LIVENESS_S = 150.0
 """After all is well: recovering what was lost waits for the allowed clock offset, a silent connection for ten seconds,

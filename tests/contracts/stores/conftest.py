@@ -8,8 +8,8 @@ from collections.abc import AsyncIterator, Iterator
 import pytest
 
 import kvstore
-from tests.cluster.etcd import EtcdCluster
-from tests.cluster.harness import ClusterHarness
+from tests.support.cluster_harness import ClusterHarness
+from tests.support.etcd import EtcdCluster
 
 OURS = ["file", *(pytest.param(kind, marks=pytest.mark.cluster) for kind in ("nodes", "etcd"))]
 

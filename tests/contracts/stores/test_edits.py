@@ -16,8 +16,8 @@ import kvstore
 from kvstore import Append, Client, Compare, Delete, Fence, Get, GetSet, Incr, Put, Touch
 from kvstore.api.limits import VALUE_BYTES_MAX
 from kvstore.client.stores import kind_of, path_of
-from tests.cluster.cli_runner import Cli, Ended
-from tests.cluster.harness import kvstore_command, wait_until
+from tests.support.cli_runner import Cli, Ended
+from tests.support.cluster_harness import kvstore_command, wait_until
 
 Run = Callable[..., Ended]
 WITHOUT_NODES = Cli(["no://address"])

@@ -12,8 +12,8 @@ import pytest
 
 import kvstore
 from kvstore.backends.cluster import locks as http_locks
-from tests.cluster.waiting import until
 from tests.contracts.stores.test_locks import in_line
+from tests.support.lock_waiters import until
 
 LONG_TTL = 3_600
 """A stranded grant with this lease outlasts every test."""

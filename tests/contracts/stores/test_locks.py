@@ -8,7 +8,7 @@ import pytest
 
 import kvstore
 from kvstore import AsyncClient, Client
-from tests.cluster.waiting import until
+from tests.support.lock_waiters import until
 
 
 async def in_line(client: AsyncClient, name: str, count: int) -> None:

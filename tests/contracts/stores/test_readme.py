@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from tests.support.repository import ROOT
+
 import re
 from pathlib import Path
 
 from kvstore import Client
 
-README = Path(__file__).parents[3] / "README.md"
+README = ROOT / "README.md"
 
 
 def test_the_first_example(db: Client, address: str) -> None:

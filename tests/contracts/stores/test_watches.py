@@ -11,7 +11,7 @@ import pytest
 import kvstore
 from kvstore import Client, Compare, Delete, Event, Get, Incr, Put, Watch
 from kvstore.client.stores import kind_of
-from tests.cluster.harness import wait_until
+from tests.support.cluster_harness import wait_until
 
 
 def take(watch: Watch, count: int = 1) -> list[Event]:

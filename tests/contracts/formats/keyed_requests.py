@@ -1,0 +1,103 @@
+"""Sends one request of each form with an idempotency key, and reads back the fingerprints that the store recorded.
+
+fingerprints.json is the output of `python -m tests.contracts.formats.keyed_requests` in a checkout of commit 4ccdb3c.
+"""
+
+from __future__ import annotations
+
+import json
+import sqlite3
+import tempfile
+from base64 import b64decode, b64encode
+from contextlib import closing, suppress
+from pathlib import Path
+
+from msgspec import msgpack
+
+import kvstore
+from kvstore import Append, Compare, Delete, Fence, Get, GetSet, Incr, Put, Touch
+from tests.support.cluster_harness import ClusterHarness
+from tests.support.etcd import EtcdCluster
+from tests.support.http_client import Client
+
+VERSION = "0000000000000abc"
+BINARY = b"\0\xff'\"\\\n"
+JSON = {"Content-Type": "application/json"}
+
+
+def send_calls(address):
+    with kvstore.connect(address, timeout=30) as db:
+        fence = Fence("lé", 1)
+        steps = [Put("t", "ü"), Get("t"), Append("t", "x"), GetSet("t", "1"), Incr("t"), Touch("t", 60), Delete("t")]
+        calls = [
+            lambda **key: db.put("clé'", BINARY, **key),
+            lambda **key: db.put("k", "v", ttl=60.5, content_type="text/plain", fence=fence, **key),
+            lambda **key: db.put("k", "v", consistency="weak", **key),
+            lambda **key: db.put("k", "v", keep_ttl=True, if_match="*", **key),
+            lambda **key: db.put("new", "", create=True, **key),
+            lambda **key: db.delete("k", if_match=VERSION, **key),
+            lambda **key: db.incr("n", -(2**70), min=-(2**71), max=5, **key),
+            lambda **key: db.append("log", BINARY, ttl=60, **key),
+            lambda **key: db.touch("log", None, **key),
+            lambda **key: db.getset("log", "v", keep_ttl=True, **key),
+            lambda **key: db.compare_and_set("log", "v", "w", **key),
+            lambda **key: db.txn(steps, [Compare("log", exists=True), Compare("absent", None)], **key),
+            lambda **key: db.batch([Put("b", BINARY, ttl=60), Get("b", fence), Delete("c")], **key),
+            lambda **key: db.batch([Put("b", bytes(2_000))], **key),
+            lambda **key: db.batch([Put("b", "v"), Put("", "v"), Put("c", "v", "*")], consistency="eventual", **key),
+            lambda **key: db.batch([Put("b", "v"), Put("c", b"x" * (2 << 20)), Get("d", Fence("lé", 0))], **key),
+            lambda **key: db.delete_prefix("clé", **key),
+        ]
+        for number, call in enumerate(calls):
+            with suppress(kvstore.ConditionFailed, kvstore.BadFence):  # these results are recorded, too
+                call(idempotency_key=f"call {number}")
+
+
+def send_http_requests(address):
+    requests = [
+        ("PUT", "/v1/kv/k", b"v", {"If-Match": f'"{VERSION}", "0000000000000def"', "If-None-Match": "*"}),
+        ("DELETE", "/v1/kv/k", None, {"If-Unmodified-Since": "Sun, 06 Nov 1994 08:49:37 GMT"}),
+        ("DELETE", "/v1/kv?all=true&after=z", None, {}),
+        ("POST", "/v1/locks/l%C3%A9", b'{"owner": "me"}', JSON),
+        ("DELETE", "/v1/locks/other", None, {"KV-Lock-Token": "abc"}),
+        ("POST", "/v1/votes/v", b'{"candidate": "me"}', JSON),
+    ]
+    with closing(Client(address)) as client:
+        for number, (method, path, body, headers) in enumerate(requests):
+            client.call(method, path, body, {**headers, "Idempotency-Key": f"request {number}"})
+
+
+def recorded_by_a_file(folder):
+    send_calls(f"file:{folder / 'app.db'}")
+    with closing(sqlite3.connect(folder / "app.db")) as database:
+        rows = database.execute("SELECT key, beside FROM registers").fetchall()
+    return {key[8:].hex(): fingerprint.hex() for key, fingerprint in rows if key.startswith(b"\0answer/")}
+
+
+def recorded_by_a_node(folder):
+    with ClusterHarness(folder, 1, replicas=1) as cluster:
+        send_calls(cluster.url("n1"))
+        send_http_requests(cluster.http_address("n1"))
+        cluster.terminate("n1")
+        (file,) = (one for one in cluster.data("n1").iterdir() if one.suffix in (".db", ".sqlite", ".sqlite3"))
+        with closing(sqlite3.connect(file)) as database:
+            rows = database.execute("SELECT key, value FROM records WHERE value IS NOT NULL").fetchall()
+    notes = {key: msgpack.decode(value)[0] for key, value in rows if key.startswith(b"\0answer/")}
+    verdicts = {key: msgpack.decode(value)[0][2] for key, value in rows if key.startswith(b"\0decision/")}
+    return {key[1:].decode(): fingerprint.hex() for key, fingerprint in (notes | verdicts).items()}
+
+
+def recorded_by_etcd(folder):
+    with EtcdCluster(folder, 1) as etcd:
+        send_calls(etcd.address)
+        first, end = (b64encode(key).decode() for key in (b"__kvstore/once/", b"__kvstore/once0"))
+        cells = etcd.ask("kv/range", key=first, range_end=end)["kvs"]
+    marks = {b64decode(cell["key"]).decode(): json.loads(b64decode(cell["value"])) for cell in cells}
+    return {key.rpartition("/")[2]: mark["asked"] for key, mark in marks.items() if "asked" in mark}
+
+
+STORES = {"file": recorded_by_a_file, "node": recorded_by_a_node, "etcd": recorded_by_etcd}
+
+if __name__ == "__main__":
+    with tempfile.TemporaryDirectory() as temporary:
+        print(json.dumps({name: run(Path(temporary)) for name, run in STORES.items()}, indent=1, sort_keys=True))

@@ -1,0 +1,53 @@
+"""Pinned samples of the fields and entries that were added to stored records without a new schema version."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+from msgspec import json, msgpack
+
+from kvstore.api.idempotency.fingerprints import Fingerprints
+from kvstore.backends.engines.idempotency import _Kept
+from kvstore.backends.file import idempotency
+from kvstore.cluster.protocol.disk_full import REGISTER
+from kvstore.server.http.idempotency.batches import _Note
+from kvstore.storage.engine import Batch
+from kvstore.storage.shared_file.file import SharedFile
+from kvstore.storage.shared_file.rows import Cell
+from kvstore.storage.sqlite.engine import SqliteEngine
+from tests.support.cluster_harness import ClusterHarness, wait_until
+
+
+def test_the_idempotency_record_of_a_batch_is_read_as_it_was_written() -> None:
+    written = bytes.fromhex("96c4016cc40172ccc8a168c40162c40176")
+    assert msgpack.decode(written, type=_Note) == _Note(b"l", b"r", 200, "h", b"b", versioned_fingerprint=b"v")
+
+
+def test_the_idempotency_record_on_etcd_is_read_as_it_was_written() -> None:
+    written = b'{"attempt":1,"asked":"6c","results":[7],"fingerprint":"76"}'
+    assert json.decode(written, type=_Kept) == _Kept(1, asked="6c", results=[7], fingerprint="76")
+
+
+def test_a_file_stores_the_versioned_fingerprint_in_a_second_register(tmp_path: Path) -> None:
+    file = SharedFile(tmp_path / "file.db")
+    try:
+        file.write(lambda writing: idempotency.once("order-7", Fingerprints(b"v", b"l"), lambda *_: [7], writing, 0))
+        stored = dict(file.read(lambda reading: reading.registers(REGISTER + b"answer/", REGISTER + b"answer0", 10)))
+    finally:
+        file.close()
+    assert stored[REGISTER + b"answer/" + bytes.fromhex("bb8768db1adeef494af15a07366b8496")] == Cell(b"v", b"l")
+
+
+def test_a_node_reads_from_its_data_directory_that_a_restore_is_unfinished(tmp_path: Path) -> None:
+    async def store_the_sample(folder: Path) -> None:
+        engine = SqliteEngine(folder)
+        await engine.open()
+        await engine.write(Batch(facts={"restore_state": b"3596400000001"}))
+        await engine.close()
+
+    with ClusterHarness(tmp_path, 1, replicas=1) as cluster:
+        assert cluster.terminate("n1") == 0
+        asyncio.run(store_the_sample(cluster.data("n1")))
+        cluster.spawn("n1")
+        wait_until(lambda: "--accept-partial" in str(cluster.unready_because("n1")), "the node to report the restore")

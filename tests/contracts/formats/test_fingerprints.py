@@ -1,0 +1,49 @@
+"""Idempotency records must stay readable by other releases, so their fingerprints never change."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+from msgspec import msgpack
+
+from kvstore import Delete, Fence, Get, Put
+from kvstore.api.idempotency import fingerprints
+from kvstore.api.idempotency.legacy import HttpRequest
+from kvstore.cluster.model.operations import Add, Append, Edit, Set, Touch
+from kvstore.cluster.model.requests import Condition, ConditionKind
+from kvstore.cluster.model.requests import Fence as KeyFence
+from kvstore.cluster.protocol.intents import Applied, Verdict
+from tests.contracts.formats.keyed_requests import STORES
+
+RELEASED = json.loads(Path(__file__).with_name("fingerprints.json").read_text())
+
+
+@pytest.mark.parametrize("store", ["file", *(pytest.param(one, marks=pytest.mark.cluster) for one in ("node", "etcd"))])
+def test_records_have_the_names_and_legacy_fingerprints_of_the_release(store, tmp_path):
+    recorded = STORES[store](tmp_path)
+    assert {name: recorded.get(name) for name in RELEASED[store]} == RELEASED[store]
+
+
+def test_version_1_fingerprints_do_not_change():
+    actions = [None, Set(None), Set(b"v", "t", True), Set(b"v", "t", tells_old=True), Add("2", "0"), Touch()]
+    edits = [(b"k", Edit(action)) for action in actions]
+    edits.append((b"k", Edit(Append(b"v", "t", 9), Condition(ConditionKind.IF_VERSION, 7), b"e", KeyFence("l", 1), 5)))
+    found = [
+        fingerprints.of_edits(edits, (frozenset({9, 1}), 3, "*")),
+        fingerprints.of_batch([Put("k", b"v", None, ttl=1.5), Get("k", Fence("l", 1)), Delete("k")]),
+        fingerprints.of_prefix_delete(b"p", b"a"),
+        fingerprints.of_http_request(HttpRequest("DELETE", "/v1/kv", None, ("p", "", 0, False), b"")),
+    ]
+    assert [one.hex() for one in found] == [
+        "01474ceb795521ab46d1d1d080ce9496a7",
+        "011b7a248498aeaa9fe54e2c93434102fd",
+        "0116cc8db6dfd5fd7494244ec258513238",
+        "01923adebbbd7c7b8b513054ed295f7c64",
+    ]
+
+
+def test_a_verdict_with_both_fingerprints_is_read_as_it_was_written():
+    written = bytes.fromhex("950180c40166920190c40176")
+    assert msgpack.decode(written, type=Verdict) == Verdict(1, {}, b"f", Applied([]), b"v")

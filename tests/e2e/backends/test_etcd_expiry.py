@@ -1,0 +1,152 @@
+"""On etcd, a value ends at its expiry time even if its lease lasts longer, as it does after each leader election."""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+import kvstore
+from kvstore import Client, Compare, Get, Put
+from tests.contracts.stores.test_edits import held
+from tests.contracts.stores.test_watches import take
+from tests.support.cli_runner import Cli
+from tests.support.cluster_harness import wait_until
+from tests.support.etcd import EtcdCluster, coded
+
+
+@pytest.fixture(scope="module")
+def etcd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EtcdCluster]:
+    with EtcdCluster(tmp_path_factory.mktemp("etcd"), 1) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def db(etcd: EtcdCluster) -> Iterator[Client]:
+    etcd.ask("kv/deleterange", key=coded("\0"), range_end=coded("\0"))
+    with kvstore.connect(etcd.address, timeout=30) as client:
+        yield client
+
+
+def put_with_long_lease(etcd: EtcdCluster, *keys: str, expires_in: float = -1) -> str:
+    """Store the value 7 as a client does, but with a lease that outlasts its expiry time. Return its version."""
+    lease = etcd.ask("lease/grant", TTL=9_000)["ID"]
+    note = json.dumps({"content_type": "a/b", "expires_at_ms": int((time.time() + expires_in) * 1000)})
+    pairs = [pair for key in keys for pair in ((key, "7"), (f"__kvstore/note/{key}", note))]
+    puts = [{"request_put": {"key": coded(key), "value": coded(value), "lease": lease}} for key, value in pairs]
+    return f"{int(etcd.ask('kv/txn', success=puts)['header']['revision']):016x}"
+
+
+def is_stored(etcd: EtcdCluster, key: str) -> bool:
+    return "kvs" in etcd.ask("kv/range", key=coded(key))
+
+
+def test_a_value_expires_although_its_lease_is_renewed(etcd: EtcdCluster, db: Client) -> None:
+    db.put("k", "secret", ttl=2)
+    leases = etcd.ask("lease/leases")["leases"]
+
+    def is_gone() -> bool:
+        for lease in leases:
+            etcd.ask("lease/keepalive", **lease)
+        return db.get("k") is None
+
+    wait_until(is_gone, "the value to expire")
+
+
+def test_no_read_returns_an_expired_value(etcd: EtcdCluster, db: Client, tmp_path: Path) -> None:
+    expired = [f"k{number:02}" for number in range(60)]
+    put_with_long_lease(etcd, *expired)
+    put_with_long_lease(etcd, "valid", expires_in=600)
+    assert [entry.key for entry in db.list(limit=1)] == [entry.key for entry in db.list(values=True)] == ["valid"]
+    assert (db.count(), db.get("k00", consistency="weak")) == (1, None)
+    target = f"file:{tmp_path}/copy.db"
+    assert Cli([], {"XDG_STATE_HOME": str(tmp_path)})("copy", etcd.address, target).code == 0
+    with kvstore.connect(target) as copied:
+        assert [entry.key for entry in copied.list()] == ["valid"]
+    assert db.delete_prefix("k") == 0
+    assert is_stored(etcd, "k00")
+    assert (db.get("k00"), db.exists("k01"), db.txn([Get("k02")])) == (None, False, [None])
+    put_with_long_lease(etcd, *(more := [f"m{number}" for number in range(60)]))
+    assert db.batch([Get(key) for key in expired + more]) == [None] * 120
+    assert not any(is_stored(etcd, key) for key in ("k00", "__kvstore/note/k00", "k59", "m59"))
+
+
+def test_conditions_and_edits_treat_an_expired_value_as_absent(etcd: EtcdCluster, db: Client) -> None:
+    version = put_with_long_lease(
+        etcd, "match", "compare", "touch", "create", "batch1", "batch2", "incr", "append", "keep"
+    )
+    with pytest.raises(kvstore.ConditionFailed):
+        db.put("match", "", if_match=version)
+    with pytest.raises(kvstore.ConditionFailed):
+        db.txn([Put("other", "")], [Compare("compare", value="7")])
+    assert not db.touch("touch", 600)
+    db.put("create", "1", create=True)
+    db.batch([Put("batch1", "1", create=True), Put("batch2", "1", create=True)])
+    db.incr("incr")
+    db.append("append", "1")
+    db.put("keep", "1", keep_ttl=True)
+    found = {entry.key: (entry.value, entry.expires_in) for entry in db.list(values=True)}
+    assert found == dict.fromkeys(["create", "batch1", "batch2", "incr", "append", "keep"], (b"1", None))
+
+
+def test_a_user_who_may_not_delete_an_expired_value_does_not_get_it(tmp_path: Path) -> None:
+    with EtcdCluster(tmp_path, 1, ["--bcrypt-cost=4"]) as etcd:
+        version = put_with_long_lease(etcd, "app/k")
+        reader = etcd.add_user("reader", {"app/": "READ", "__kvstore/": "READ"})
+        etcd.enable_auth()
+        with kvstore.connect(reader, timeout=30) as db, db.watch("app/") as watch:
+            assert (db.get("app/k"), db.count("app/")) == (None, 0)
+            assert [(event.kind, event.version) for event in take(watch)] == [("expire", version)]
+
+
+def test_a_watch_reports_each_expiry_once_although_nobody_reads_the_key(
+    etcd: EtcdCluster, db: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("kvstore.backends.engines.expiry.TRACKED_MAX", 2)
+    monkeypatch.setattr("kvstore.backends.engines.expiry.GRACE_MS", 0)
+    monkeypatch.setattr("kvstore.backends.engines.expiry.POLL_S", 0)
+    monkeypatch.setattr("kvstore.backends.engines.etcd.QUIET_S", 0.5)
+    versions = {key: put_with_long_lease(etcd, key, expires_in=0.5) for key in "abcde"}
+    put_with_long_lease(etcd, "replaced", expires_in=0.5)
+    db.put("replaced", "no ttl")
+    with db.watch() as watch:
+        versions["live"] = put_with_long_lease(etcd, "live", expires_in=0.5)
+        expired: list[tuple[str, str]] = []
+        while len(expired) < len(versions):
+            expired += [(event.key, event.version) for event in take(watch) if event.kind == "expire"]
+        assert sorted(expired) == sorted(versions.items())
+        assert db.get("a") is None  # This deletes the key in etcd.
+        db.put("end", "")
+        assert [event.key for event in take(watch)] == ["end"]
+
+
+def test_a_resumed_watch_does_not_replay_expired_values(etcd: EtcdCluster, db: Client) -> None:
+    with db.watch() as watch:
+        db.put("start", "")
+        (start,) = take(watch)
+    stored, deleted = put_with_long_lease(etcd, "stored"), put_with_long_lease(etcd, "deleted")
+    assert db.get("deleted") is None
+    valid = db.put("valid", "1", ttl=600).version
+    with db.watch(after=start.id, values=True) as watch:
+        events = [(event.key, event.kind, event.version, event.value) for event in take(watch, 3)]
+    assert events == [
+        ("stored", "expire", stored, None),
+        ("deleted", "expire", deleted, None),
+        ("valid", "put", valid, b"1"),
+    ]
+
+
+@pytest.mark.parametrize("error_s", [-3_600, 3_600])
+def test_a_client_with_a_wrong_clock_uses_the_clock_of_etcd(
+    etcd: EtcdCluster, db: Client, monkeypatch: pytest.MonkeyPatch, error_s: int
+) -> None:
+    db.put("before", "", ttl=600)
+    with monkeypatch.context() as wrong:
+        for module in ("calls", "etcd", "server_clock"):
+            wrong.setattr(f"kvstore.backends.engines.{module}.wall_ms", lambda: int((time.time() + error_s) * 1000))
+        db.put("during", "", ttl=600)
+        assert held(db, "before").expires_in == pytest.approx(600, abs=120)
+    assert held(db, "during").expires_in == pytest.approx(600, abs=120)

@@ -1,0 +1,177 @@
+"""The client works with early and recent releases of etcd, and with the keys that other releases of kvstore wrote.
+
+Only one release of etcd is installed. A proxy in front of it gives the responses in which other releases differ.
+"""
+
+from __future__ import annotations
+
+import json
+from base64 import b64decode
+from collections import Counter
+from collections.abc import AsyncIterator, Iterator
+from contextlib import aclosing, suppress
+from pathlib import Path
+
+import pytest
+from aiohttp import ClientError, ClientSession, web
+from aiohttp.test_utils import RawTestServer
+
+import kvstore
+from kvstore import Client, Get, Put
+from kvstore.backends.credentials import NOBODY
+from kvstore.backends.engines.address import engine_at
+from tests.contracts.stores.test_edits import held
+from tests.support.etcd import EtcdCluster, coded
+
+FORMAT = "__kvstore/format"
+UNNUMBERED = Path(__file__).with_name("etcd_layout_unnumbered.json")
+"""The keys that the last release without a layout version wrote. Only the expiry time was moved further ahead."""
+
+
+@pytest.fixture(scope="module")
+def etcd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EtcdCluster]:
+    with EtcdCluster(tmp_path_factory.mktemp("etcd"), 1) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def db(etcd: EtcdCluster) -> Iterator[Client]:
+    etcd.ask("kv/deleterange", key=coded("\0"), range_end=coded("\0"))
+    with kvstore.connect(etcd.address, timeout=30) as client:
+        yield client
+
+
+def stored(etcd: EtcdCluster) -> dict[str, str]:
+    found = etcd.ask("kv/range", key=coded("\0"), range_end=coded("\0")).get("kvs", ())
+    return {b64decode(kv["key"]).decode(): b64decode(kv.get("value", "")).decode() for kv in found}
+
+
+class OtherRelease:
+    """Refuses responses above 4 MiB as etcd 3.4.16 does, and member/list as 3.5.28 does for all users but root."""
+
+    DENIED = "etcdserver: permission denied"
+
+    def __init__(self, target: str) -> None:
+        self.address, self._target = "", target
+        self.denies_next_watch = False
+        """etcd 3.4.21 and 3.5.5 say this when the login of a watch has expired."""
+
+    async def handle(self, request: web.BaseRequest) -> web.StreamResponse:
+        if request.path.endswith("member/list"):
+            return web.json_response({"message": self.DENIED, "code": 7}, status=403)
+        if request.path.endswith("watch") and self.denies_next_watch:
+            self.denies_next_watch = False
+            result = {"header": {}, "created": True, "canceled": True, "cancel_reason": self.DENIED}
+            return web.Response(text=json.dumps({"result": result}) + "\n")
+        url, body = self._target + request.path, await request.read()
+        async with ClientSession() as http, http.request(request.method, url, data=body) as answer:
+            if not request.path.endswith("watch"):
+                if (size := len(body := await answer.read()) * 3 // 4) <= 4 << 20:
+                    return web.Response(status=answer.status, body=body)
+                message = f"grpc: received message larger than max ({size} vs. 4194304)"
+                return web.json_response({"message": message, "code": 8}, status=429)
+            stream = web.StreamResponse()
+            await stream.prepare(request)
+            with suppress(ClientError, ConnectionError):
+                async for chunk in answer.content.iter_any():
+                    await stream.write(chunk)
+            return stream
+
+
+@pytest.fixture
+async def other_release(etcd: EtcdCluster, db: Client) -> AsyncIterator[OtherRelease]:
+    proxy = OtherRelease(f"http://{etcd.hosts[0]}")
+    async with RawTestServer(proxy.handle) as server:
+        proxy.address = f"etcd://127.0.0.1:{server.port}"
+        yield proxy
+
+
+async def test_large_reads_fit_through_an_early_gateway(other_release: OtherRelease, db: Client) -> None:
+    keys = [db.put(f"k{number}", bytes(900_000)).key for number in range(6)]
+    async with kvstore.connect(other_release.address, timeout=30) as client:
+        assert [entry.key async for entry in client.list()] == keys
+        assert [len(found.value) for found in await client.txn([Get(key) for key in keys])] == [900_000] * 6
+
+
+async def test_a_watch_goes_on_when_an_expired_login_is_called_a_missing_permission(
+    other_release: OtherRelease,
+) -> None:
+    other_release.denies_next_watch = True
+    async with kvstore.connect(other_release.address, timeout=30) as client, client.watch() as watch:
+        written = await client.put("k", "")
+        assert (await anext(watch)).version == written.version
+    assert (other_release.denies_next_watch, written.receipt.n) == (False, 1)
+
+
+async def test_a_large_backlog_of_changes_arrives_in_whole_revisions(etcd: EtcdCluster, db: Client) -> None:
+    start = int(db.put("start", "").version, 16)
+    for number in range(5):  # etcd cuts its response after 2 MiB, which is inside the second transaction.
+        db.txn([Put(f"k{number}{part}", bytes(450_000)) for part in "abc"])
+    make, address = engine_at([etcd.address], NOBODY)
+    engine, sizes = make(address), []
+    try:
+        async with aclosing(engine.changes(b"k", b"l", start)) as stream:
+            while sum(sizes) < 15:
+                sizes += Counter(change.revision for change in await anext(stream)).values()
+    finally:
+        await engine.close()
+    assert sizes == [3] * 5
+
+
+def test_no_lease_collects_many_keys(etcd: EtcdCluster, db: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("kvstore.backends.engines.leases.LEASE_KEYS_MAX", 5)
+    for number in range(30):
+        db.put(f"single{number}", "")
+    db.batch([Put(f"batch{number}", "", ttl=600) for number in range(30)])
+    found = etcd.ask("kv/range", key=coded("\0"), range_end=coded("\0"))["kvs"]
+    keys_by_lease = Counter(kv["lease"] for kv in found if "lease" in kv and b"/note/" not in b64decode(kv["key"]))
+    assert max(keys_by_lease.values()) == 5
+
+
+@pytest.mark.parametrize("version_key", [{}, {FORMAT: '{"version":1}'}], ids=["unnumbered", "version 1"])
+def test_the_keys_of_earlier_releases_are_understood(
+    etcd: EtcdCluster, db: Client, version_key: dict[str, str]
+) -> None:
+    sample = json.loads(UNNUMBERED.read_text()) | version_key
+    lease = etcd.ask("lease/grant", TTL=600)["ID"]
+    puts = [{"key": coded(key), "value": coded(value), "lease": lease} for key, value in sample.items()]
+    etcd.ask("kv/txn", success=[{"request_put": put} for put in puts])
+    fence = json.loads(sample["__kvstore/fences/k"])["l"]
+    assert [(entry.key, entry.content_type) for entry in db.list()] == [
+        ("k", "a/b"),
+        ("n", "text/plain; charset=utf-8"),
+    ]
+    assert (held(db, "k").text, db.vote("v", "late").value, db.lock_info("l").fence) == ("7", 1, fence)
+    assert (db.incr("n", idempotency_key="once"), held(db, "n").text) == (1, "1")
+    assert stored(etcd) == sample
+    db.put("new", "")
+    assert stored(etcd)[FORMAT] == '{"version":1}'
+
+
+def test_a_newer_layout_is_refused(etcd: EtcdCluster, db: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("kvstore.backends.engines.layout_version.RECHECK_S", 0)
+    db.put("k", "1")
+    etcd.ask("kv/put", key=coded(FORMAT), value=coded('{"version":2,"more":true}'))
+    before = stored(etcd)
+    with kvstore.connect(etcd.address, timeout=30) as new:
+        for call in (lambda: db.put("k", "2"), lambda: new.get("k"), new.count, lambda: new.vote("v", "me")):
+            with pytest.raises(kvstore.Unsupported, match=r"layout version 2.*Upgrade") as refusal:
+                call()
+            assert refusal.value.feature == "layout-version"
+    assert stored(etcd) == before
+
+
+def test_users_without_access_to_the_version_key_still_work(tmp_path: Path) -> None:
+    with EtcdCluster(tmp_path, 1, ["--bcrypt-cost=4"]) as etcd:
+        own = dict.fromkeys(["app/", "__kvstore/note/app/", "__kvstore/once/", "__kvstore/deleted"], "READWRITE")
+        users = [etcd.add_user("narrow", own), etcd.add_user("reading", own | {FORMAT: "READ"})]
+        bare = etcd.add_user("bare", {"app/": "READ"})
+        etcd.enable_auth()
+        for user in users:
+            with kvstore.connect(user, timeout=30) as db:
+                db.put("app/k", user, ttl=600)
+                assert held(db, "app/k").text == user
+                with pytest.raises(kvstore.NotAllowed), db.watch("other/") as watch:
+                    watch.next(30)
+        with kvstore.connect(bare, timeout=30) as db:
+            assert db.count("app/") == 1

@@ -1,0 +1,285 @@
+"""import and export against real nodes: every byte there and back, whatever is interrupted or killed on the way."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shutil
+import signal
+import socket
+import subprocess
+import urllib.request
+from pathlib import Path
+from urllib.parse import urlencode
+
+import pytest
+
+from kvstore.cli.commands.import_export.source_folder import NOTES
+from kvstore.cli.commands.import_export.target_folder import TargetFolder
+from tests.support.cli_runner import Cli
+from tests.support.cluster_harness import ClusterHarness, kvstore_command, wait_until
+from tests.support.http_client import Client
+
+MANY = 1_000
+
+
+@pytest.fixture
+def cli(cluster3: ClusterHarness) -> Cli:
+    return Cli(cluster3.endpoints)
+
+
+@pytest.fixture
+def prefix(request: pytest.FixtureRequest) -> str:
+    return f"{request.node.name}/"
+
+
+@pytest.fixture
+def many(tmp_path: Path) -> Path:
+    folder = tmp_path / "many"
+    for number in range(MANY):
+        path = folder / f"{number % 7}" / f"{number}.txt"
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_bytes(b"%d " % number * 50)
+    return folder
+
+
+def contents(folder: Path) -> dict[str, bytes]:
+    """Every file below the folder, hidden ones too."""
+    return {path.relative_to(folder).as_posix(): path.read_bytes() for path in folder.rglob("*") if path.is_file()}
+
+
+def count_of_keys(cluster: ClusterHarness, prefix: str) -> int:
+    """Keys that have arrived, up to a thousand."""
+    query = urlencode({"prefix": prefix, "limit": 1000, "consistency": "weak"})
+    with urllib.request.urlopen(cluster.url("n1", f"/v1/kv?{query}"), timeout=10) as answer:
+        return len(json.load(answer)["keys"])
+
+
+def test_a_folder_comes_back_byte_for_byte(cli: Cli, tmp_path: Path, prefix: str) -> None:
+    source = tmp_path / "source"
+    for name in ("plain.txt", "deep/er/a+b c%2F.bin", ".hidden/🦆", "back\\slash", "-o", "line\nbreak"):
+        (source / name).parent.mkdir(parents=True, exist_ok=True)
+        (source / name).write_bytes(os.urandom(2000))
+    (source / "empty").write_bytes(b"")
+    before = contents(source)
+    imported = cli("import", str(source), "--prefix", prefix)
+    assert (imported.code, imported.json()) == (0, {"stored": 7, "unchanged": 0, "failed": []}), imported.err
+    assert contents(source) == before
+    assert cli("get", f"{prefix}plain.txt", "-o", "json").json()["content_type"] == "text/plain"
+
+    target = tmp_path / "target"
+    exported = cli("export", str(target), "--prefix", prefix)
+    assert (exported.code, exported.json()["written"]) == (0, 7), exported.err
+    assert contents(target) == before
+
+    assert cli("import", str(source), "--prefix", prefix).json()["unchanged"] == 7
+    (source / "empty").write_bytes(b"no more")
+    (target / "plain.txt").write_bytes(b"changed")
+    assert cli("import", str(source), "--prefix", prefix).json()["stored"] == 1
+    assert cli("export", str(target), "--prefix", prefix).json() == {
+        "written": 2,
+        "unchanged": 5,
+        "gone": 0,
+        "failed": [],
+    }
+    assert contents(target) == contents(source)
+
+
+def test_what_can_not_be_a_key_is_told_and_the_rest_goes_on(cli: Cli, tmp_path: Path, prefix: str) -> None:
+    source = tmp_path / "source"
+    source.mkdir()
+    (source / "good").write_bytes(b"good")
+    (source / "link").symlink_to("/etc/hostname")
+    (source / "circle").symlink_to(".")
+    os.mkfifo(source / "pipe")
+    with socket.socket(socket.AF_UNIX) as bound:
+        bound.bind(str(source / "socket"))
+    Path(os.fsdecode(os.fsencode(source) + b"/\xff\xfe")).write_bytes(b"no UTF-8")
+    (source / "large").write_bytes(bytes((1 << 20) + 1))
+    (source / "huge").write_bytes(bytes((16 << 20) + 1))
+    long = Path(source, *["d" * 250] * 5)
+    long.mkdir(parents=True)
+    (long / "deep").write_bytes(b"its key is too long")
+    imported = cli("import", str(source), "--prefix", prefix)
+    assert imported.code == 1
+    report = imported.json()
+    assert report["stored"] == 1
+    reasons = {failure["path"][-10:]: failure["reason"] for failure in report["failed"]}
+    assert {
+        name: reason.split(":")[0] for name, reason in reasons.items() if "413" not in reason and "400" not in reason
+    } == {
+        "link": "a symbolic link",
+        "circle": "a symbolic link",
+        "pipe": "no regular file",
+        "socket": "no regular file",
+        "\\xff\\xfe": "its name is not UTF-8, and keys are",
+        "huge": "larger than 16,777,216 bytes, which is more than any node takes; a node takes 1 MiB, "
+        "if its --value-bytes-max does not say otherwise",
+    }
+    assert "413 too-large" in reasons["large"]
+    assert "400 bad-key" in reasons["ddddd/deep"]
+    assert "left out pipe" in imported.err
+    assert cli("list", prefix).json()["keys"][0]["key"] == f"{prefix}good"
+
+
+def test_every_key_moves_with_its_type_and_time_to_live(
+    cli: Cli, clients: dict[str, Client], tmp_path: Path, prefix: str
+) -> None:
+    client = clients["n1"]
+    kinds = {"": "text/plain; charset=utf-8", "1h": "image/png", "400d": "application/octet-stream"}
+    keys = [
+        "a",
+        "a/b",
+        "a.css",
+        "",
+        "/",
+        "..",
+        "../up",
+        "/absolute",
+        "a//b",
+        "end/",
+        "x" * 300,
+        "\x01",
+        ".kvstore-export",
+    ]
+    for number, key in enumerate(keys):
+        ttl, kind = list(kinds.items())[number % 3]
+        put = client.put(f"{prefix}old/{key}", key.encode(), {"Content-Type": kind}, **({"ttl": ttl} if ttl else {}))
+        assert put.status == 200, put
+    target, new, old = tmp_path / "target", f"{prefix}new/", f"{prefix}old/"
+    exported = cli("export", str(target), "--prefix", old)
+    assert (exported.code, exported.json()) == (0, {"written": len(keys), "unchanged": 0, "gone": 0, "failed": []})
+    assert contents(tmp_path).keys() == {f"target/{path}" for path in contents(target)}
+    imported = cli("import", str(target), "--prefix", new)
+    assert (imported.code, imported.json()) == (0, {"stored": len(keys), "unchanged": 0, "failed": []}), imported.err
+
+    def row(key: str) -> tuple[bytes, str, float]:
+        found = client.get(key)
+        return found.body, found.headers["content-type"], float(found.headers.get("kv-expires-in", "inf"))
+
+    for key in keys:
+        value, kind, left_s = row(old + key)
+        assert row(new + key) == (value, kind, pytest.approx(left_s, abs=5)), key
+
+    client.put(f"{new}a", b"a", {"Content-Type": "text/css"})
+    client.put(f"{new}a/b", b"a/b", {"Content-Type": "image/png"}, ttl="5m")
+    assert cli("import", str(target), "--prefix", new).json()["stored"] >= 2  # others where the answers took a second
+    assert [row(f"{new}{key}")[1:] for key in ("a", "a/b")] == [
+        ("text/plain; charset=utf-8", float("inf")),
+        ("image/png", pytest.approx(3_600, abs=300)),
+    ]
+
+
+def test_what_is_over_is_not_imported_and_other_files_are_told(cli: Cli, tmp_path: Path, prefix: str) -> None:
+    cli("put", f"{prefix}brief", "1", "--ttl", "1h")
+    cli("put", f"{prefix}lasting", "2")
+    (tmp_path / "mine").write_bytes(b"3")
+    exported = cli("export", str(tmp_path), "--prefix", prefix)
+    assert (exported.code, exported.json()["written"], exported.json()["others"]) == (0, 2, 1)
+    assert "left as they are (an import would store them, too): mine" in exported.err
+    notes = tmp_path / NOTES
+    notes.write_text(re.sub('"expires_at":"20', '"expires_at":"19', notes.read_text()))
+    imported = cli("import", str(tmp_path), "--prefix", f"{prefix}new/")
+    assert (imported.code, imported.json()["stored"]) == (0, 2)
+    assert imported.json()["expired"] == [f"{prefix}new/brief"]
+    assert "brief" in imported.err
+    notes.write_text("{")
+    refused = cli("import", str(tmp_path), "--prefix", f"{prefix}newer/")
+    assert (refused.code, cli("list", f"{prefix}newer/").json()["keys"]) == (1, [])
+    assert "notes.txt, line 1" in refused.err
+
+
+def test_a_full_disk_is_named_and_the_next_export_carries_on(
+    cli: Cli, clients: dict[str, Client], tmp_path: Path, prefix: str
+) -> None:
+    """In a small file system of the test's own, which ends with its processes."""
+    if shutil.which("unshare") is None:
+        pytest.skip("unshare is not installed: no test may mount a file system of its own")
+    for number in range(20):
+        assert clients["n1"].put(f"{prefix}{number}", bytes(20_000)).status == 200
+    script = (
+        'disk=$1; shift; mount -t tmpfs -o size=200k none "$disk" || exit 77; '
+        '"$@"; echo " code $?"; mount -o remount,size=99m "$disk"; "$@"; echo " code $?"'
+    )
+    command = [*kvstore_command(), "export", str(tmp_path), "--prefix", prefix]
+    ran = subprocess.run(
+        ["unshare", "--user", "--map-root-user", "--mount", "sh", "-c", script, "sh", str(tmp_path), *command],
+        env=cli.environment(),
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    if ran.returncode == 77 or ran.stderr.startswith("unshare:"):
+        pytest.skip(f"no test may mount a file system here: {ran.stderr}")
+    assert "No space left on device" in ran.stderr
+    assert ran.stdout.split(" code ")[1].startswith("1\n{")
+    report = json.loads(ran.stdout.split(" code ")[1][1:])
+    assert report["written"] + report["unchanged"] == 20
+    assert report["unchanged"] > 0
+
+
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL])
+def test_an_interrupted_import_carries_on(
+    cli: Cli, cluster3: ClusterHarness, many: Path, tmp_path: Path, prefix: str, number: signal.Signals
+) -> None:
+    before = contents(many)
+    running = cli.started("import", str(many), "--prefix", prefix, "--concurrency", "1")
+    wait_until(lambda: count_of_keys(cluster3, prefix) >= 50, "the first keys to arrive")
+    running.send_signal(number)
+    _, err = running.communicate(timeout=60)
+    assert running.returncode == (130 if number != signal.SIGKILL else -number), err.decode()
+    stopped_at = count_of_keys(cluster3, prefix)
+    assert 50 <= stopped_at < MANY
+
+    carried_on = cli("import", str(many), "--prefix", prefix)
+    assert carried_on.code == 0, carried_on.err
+    report = carried_on.json()
+    assert report["stored"] + report["unchanged"] == MANY
+    assert report["unchanged"] >= 50
+    assert contents(many) == before
+
+    target = tmp_path / "target"
+    exporting = cli.started("export", str(target), "--prefix", prefix, "--concurrency", "1")
+    wait_until(lambda: len(contents(target)) > 50 if target.exists() else False, "the first files to arrive")
+    exporting.send_signal(number)
+    exporting.communicate(timeout=60)
+    half = contents(target)
+    if number == signal.SIGKILL:  # what was being written stays in the export's own folder until the next run
+        half = {name: value for name, value in half.items() if not name.startswith(".kvstore-export/")}
+    assert 50 <= len(half) < MANY
+    assert half.items() <= before.items()  # whole files and nothing else
+    exported = cli("export", str(target), "--prefix", prefix)
+    assert exported.json()["unchanged"] >= 50, exported.err
+    assert contents(target) == before
+
+
+def test_an_import_survives_the_death_of_a_node(
+    cli: Cli, cluster3: ClusterHarness, many: Path, tmp_path: Path, prefix: str
+) -> None:
+    running = cli.started("import", str(many), "--prefix", prefix, "--concurrency", "4")
+    wait_until(lambda: count_of_keys(cluster3, prefix) >= 50, "the first keys to arrive")
+    cluster3.kill("n1")  # the node that the import talks to
+    assert running.poll() is None, "the import was over too soon to show anything"
+    cluster3.restart("n1")
+    out, err = running.communicate(timeout=120)
+    assert running.returncode == 0, err.decode()
+    assert json.loads(out)["stored"] == MANY
+    target = tmp_path / "target"
+    assert Cli([cluster3.url("n3")])("export", str(target), "--prefix", prefix).code == 0
+    assert contents(target) == contents(many)
+
+
+def test_an_import_gives_up_when_told_and_says_so(many: Path) -> None:
+    ended = Cli(["http://127.0.0.1:1"])("import", str(many), "--give-up-after", "300ms")
+    assert ended.code == 8
+    assert "gave up after 0.3 s" in ended.err
+    assert "carries on" in ended.err
+
+
+def test_two_exports_do_not_write_to_one_folder(cli: Cli, tmp_path: Path, prefix: str) -> None:
+    cli("put", f"{prefix}k", "v")
+    with TargetFolder(tmp_path):
+        ended = cli("export", str(tmp_path), "--prefix", prefix)
+    assert ended.code == 1
+    assert "another export" in ended.err

@@ -1,0 +1,63 @@
+"""`--endpoints` that lead to no node: the error names the cause, and no page of another program passes for a value."""
+
+from __future__ import annotations
+
+import subprocess
+import threading
+from collections.abc import Iterator
+from http.server import BaseHTTPRequestHandler, HTTPServer
+
+import pytest
+
+from kvstore.cli.common.errors import ExitCode
+from tests.support.cluster_harness import clean_environment, kvstore_command
+
+
+class Website(BaseHTTPRequestHandler):
+    """Has a page for everything but what is called none."""
+
+    def do_GET(self) -> None:
+        self.send_response(404 if "none" in self.path else 200)
+        self.send_header("ETag", '"5f1-2a"')
+        self.end_headers()
+        self.wfile.write(b"<html>Welcome!</html>")
+
+    def do_PUT(self) -> None:
+        self.do_GET()
+
+    def log_message(self, format: str, *args: object) -> None:
+        """Nothing: the test's own output is enough."""
+
+
+@pytest.fixture(scope="module")
+def website() -> Iterator[str]:
+    with HTTPServer(("127.0.0.1", 0), Website) as server:
+        thread = threading.Thread(target=server.serve_forever)
+        thread.start()
+        yield f"127.0.0.1:{server.server_port}"
+        server.shutdown()
+        thread.join()
+
+
+@pytest.mark.parametrize(
+    ("command", "code", "told"),
+    [
+        (["get", "k"], ExitCode.UNKNOWN, "not as a node does"),
+        (["get", "none"], ExitCode.UNREACHABLE, "not as a node does"),
+        (["put", "k", "v"], ExitCode.UNKNOWN, "not as a node does"),
+        (["--endpoints=https://{}", "status"], ExitCode.UNREACHABLE, "write http://"),
+        (["--endpoints={}/v1/kv", "status"], ExitCode.USAGE, "no path"),
+    ],
+    ids=str,
+)
+def test_the_cause_is_named(website: str, command: list[str], code: ExitCode, told: str) -> None:
+    ended = subprocess.run(
+        kvstore_command(*(part.format(website) for part in command)),
+        env=clean_environment(KVSTORE_ENDPOINTS=f'"{website}, "'),
+        capture_output=True,
+        text=True,
+        check=False,
+        timeout=60,
+    )
+    assert (ended.returncode, ended.stdout) == (code, "")
+    assert told in ended.stderr

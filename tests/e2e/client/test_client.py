@@ -1,0 +1,490 @@
+"""The client library on real nodes: what it promises holds while nodes die, stop and come back."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+import statistics
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AsyncExitStack
+
+import pytest
+
+import kvstore
+from tests.support.cluster_harness import ClusterHarness, clean_environment, wait_until
+from tests.support.http_client import Client, see_all
+from tests.support.lock_waiters import keepers_of
+
+WAITERS = 300
+
+
+@pytest.fixture
+def client(cluster3: ClusterHarness) -> Iterator[kvstore.Client]:
+    """A client of all nodes."""
+    with kvstore.connect(cluster3.endpoints) as opened:
+        yield opened
+
+
+def back_again(cluster: ClusterHarness, clients: dict[str, Client], name: str) -> None:
+    """The node that was killed is started, and all see it."""
+    cluster.restart(name)
+    see_all(clients)
+
+
+# -- keys and values -----------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("level", ["strong", "weak", "eventual"])
+def test_what_was_written_is_read_at_every_level(client: kvstore.Client, level: kvstore.values.Consistency) -> None:
+    key, value = f"levels/{level}/ä b", bytes(range(256))
+    written = client.put(key, value, consistency=level, w="all", content_type="x/y", ttl=60)
+    found = client.get(key, consistency=level, r="all")
+    assert found is not None
+    assert (found.value, found.version, found.content_type) == (value, written.version, "x/y")
+    assert found.expires_in is not None
+    assert 50 < found.expires_in <= 60
+    assert written.receipt is not None
+    assert (written.level, written.acks, written.replicas, written.receipt.needed) == (level, 3, 3, 3)
+    assert sorted(written.receipt.replicas) == ["n1", "n2", "n3"]
+    assert found.receipt is not None
+    assert (found.receipt.age is None) == (level == "strong")
+    client.delete(key, consistency=level, w="all")
+    assert client.get(key, consistency=level, r="all") is None
+
+
+def test_the_port_for_peers_says_at_once_where_to_ask(cluster3: ClusterHarness) -> None:
+    with (
+        kvstore.connect([cluster3.peer_address(name) for name in cluster3.names], timeout=9_999) as client,
+        pytest.raises(kvstore.NoNodeReachable, match=f"for its peers.*http://{cluster3.http_address('n1')}"),
+    ):
+        client.put("k", "v")
+
+
+def test_conditions(client: kvstore.Client) -> None:
+    first = client.put("conditions", "1", create=True)
+    with pytest.raises(kvstore.Exists) as exists:
+        client.put("conditions", "2", create=True)
+    assert exists.value.version == first.version
+    second = client.put("conditions", "2", if_match=first)
+    with pytest.raises(kvstore.VersionMismatch) as moved:
+        client.delete("conditions", if_match=first)
+    assert moved.value.version == second.version
+    with pytest.raises(kvstore.NeedsStrong):
+        client.put("conditions", "3", if_match="*", consistency="weak")
+    client.delete("conditions", if_match=second)
+    with pytest.raises(kvstore.VersionMismatch):
+        client.put("conditions", "3", if_match="*")
+
+
+def test_counting_over_what_was_read_loses_nothing(client: kvstore.Client) -> None:
+    def count(_: int) -> None:
+        while True:
+            found = client.get("counter")
+            number = 1 if found is None else int(found.text) + 1
+            try:
+                client.put("counter", str(number), if_match=found)
+            except kvstore.VersionMismatch:
+                continue
+            return
+
+    with ThreadPoolExecutor(8) as pool:
+        list(pool.map(count, range(80)))
+    found = client.get("counter")
+    assert found is not None
+    assert found.text == "80"
+
+
+def test_what_is_still_absent_may_be_deleted_and_what_is_not_is_kept(client: kvstore.Client) -> None:
+    client.delete("still", if_match=client.get("still"))
+    client.put("still", "theirs")
+    with pytest.raises(kvstore.VersionMismatch):
+        client.delete("still", if_match=None)
+    kept, gone = client.batch([kvstore.Delete("still", if_match=None), kvstore.Delete("never", if_match=None)])
+    assert isinstance(kept, kvstore.VersionMismatch)
+    assert isinstance(gone, kvstore.Written)
+
+
+def test_compare_and_set_by_value(client: kvstore.Client) -> None:
+    client.compare_and_set("cas", None, "a")
+    with pytest.raises(kvstore.Exists):
+        client.compare_and_set("cas", None, "b")
+    client.compare_and_set("cas", "a", "b")
+    with pytest.raises(kvstore.VersionMismatch):
+        client.compare_and_set("cas", b"a", "c")
+    client.compare_and_set("cas", "b", None)
+    assert client.get("cas") is None
+
+
+def test_a_batch_and_a_listing(client: kvstore.Client) -> None:
+    keys = [f"many/{number:04}" for number in range(1_050)]
+    for start in (0, 1_000):
+        results = client.batch([kvstore.Put(key, key) for key in keys[start : start + 1_000]])
+        assert all(isinstance(result, kvstore.Written) for result in results)
+    assert [entry.key for entry in client.list("many/")] == keys
+    assert [entry.text for entry in client.list("many/", values=True, limit=120, after="many/0009")] == keys[10:130]
+    exists, none, value, gone = client.batch(
+        [
+            kvstore.Put("many/0000", "x", create=True),
+            kvstore.Get("many/none"),
+            kvstore.Get("many/0001"),
+            kvstore.Delete("many/0002"),
+        ]
+    )
+    assert isinstance(exists, kvstore.Exists)
+    assert none is None
+    assert isinstance(value, kvstore.Value)
+    assert value.text == "many/0001"
+    assert isinstance(gone, kvstore.Written)
+    with pytest.raises(kvstore.TooLarge) as large:
+        client.batch([kvstore.Get("k")] * 1_001)
+    assert large.value.limit == 1_000
+
+
+def test_what_means_nothing_is_refused(client: kvstore.Client) -> None:
+    for key in ("", "a\0b", "k" * 1_025):
+        with pytest.raises(kvstore.BadRequest):
+            client.get(key)
+    with pytest.raises(kvstore.TooLarge):
+        client.put("large", bytes((1 << 20) + 1))
+    with pytest.raises(kvstore.BadRequest):
+        client.put("k", "v", w=4)
+    with pytest.raises(kvstore.BadRequest):
+        client.put("k", "v", consistency="strongish")  # type: ignore[arg-type]
+
+
+# -- nodes that fail -----------------------------------------------------------------------------------------------
+
+
+def test_it_goes_on_while_a_node_is_killed(
+    cluster3: ClusterHarness, clients: dict[str, Client], client: kvstore.Client
+) -> None:
+    acknowledged = {}
+    for number in range(120):
+        if number == 20:
+            cluster3.kill("n1")
+        try:
+            acknowledged[f"killed/{number}"] = client.put(f"killed/{number}", str(number)).version
+        except kvstore.OutcomeUnknown:
+            continue
+    assert len(acknowledged) >= 118, "only what was under way may be unknown"
+    for key, version in acknowledged.items():
+        found = client.get(key)
+        assert found is not None
+        assert found.version == version
+    back_again(cluster3, clients, "n1")
+
+
+def test_a_stopped_node_holds_up_no_call(cluster3: ClusterHarness, clients: dict[str, Client]) -> None:
+    """What it had in hand is unknown, unless twice does no harm; whoever comes later is not concerned."""
+    calls: list[Callable[[kvstore.Client, str], object]] = [
+        lambda client, name: client.put(name, "1"),
+        lambda client, name: client.put(name, "2", if_match=client.put(name, "1")),
+        lambda client, name: client.get(name),
+        lambda client, name: list(client.list("stopped/")),
+        lambda client, name: client.vote(name, "winner"),
+        lambda client, name: client.batch([kvstore.Get(name)]),
+        lambda client, name: client.lock(name, wait=0).acquire(),
+    ]
+    with (
+        kvstore.connect(cluster3.endpoints, timeout=60) as used,
+        kvstore.connect(cluster3.endpoints, timeout=60) as new,
+    ):
+        for number in range(20):
+            used.put(f"stopped/{number}", "0")
+        cluster3.stop("n1")
+        began, unknown = time.monotonic(), 0
+        for client in (used, new):
+            if client is new:
+                wait_until(lambda: "n1" not in alive(clients["n2"]) | alive(clients["n3"]), "n1 to be suspected")
+            for number, call in enumerate(calls * 3):
+                try:
+                    call(client, f"stopped/{'new' if client is new else 'used'}/{number}")
+                except kvstore.OutcomeUnknown:
+                    assert client is used
+                    unknown += 1
+        assert unknown <= 2, "one at n1, and one that another node had handed to it"
+        assert time.monotonic() - began < 50, "n1 was waited for"
+        cluster3.cont("n1")
+    see_all(clients)
+
+
+async def test_a_stopped_node_holds_up_nobody_who_waits_for_a_lock(
+    cluster3: ClusterHarness, clients: dict[str, Client]
+) -> None:
+    """All wait there, since some seconds, and half of the locks are kept by it."""
+    names = [f"{keeper}/{number}" for keeper in ("n1", "n2") for number in kept_by(cluster3, keeper)]
+    async with AsyncExitStack() as stack:
+        holds = await stack.enter_async_context(kvstore.connect_async(f"http://{cluster3.http_address('n2')}"))
+        held, waiting = [holds.lock(name, ttl=60) for name in names], []
+        for lock in held:
+            await lock.acquire()
+            waits = await stack.enter_async_context(kvstore.connect_async(cluster3.endpoints))  # at n1, the first
+            waiting.append(asyncio.ensure_future(waits.lock(lock.name, ttl=60).acquire()))
+            await _until_waiting(holds, lock.name, 1)
+            await asyncio.sleep(0.35)  # each looks at its node at another moment
+        await asyncio.sleep(4)
+        began = time.monotonic()
+        async with holds.lock("in passing"), waits.lock("in passing too"):
+            usual_s = time.monotonic() - began
+        cluster3.stop("n1")
+        began, took_s = time.monotonic(), list[float]()
+        for one in waiting:
+            one.add_done_callback(lambda _: took_s.append(time.monotonic() - began))
+        await asyncio.gather(*(lock.release() for lock in held), *waiting)
+        cluster3.cont("n1")
+        # Milliseconds are usual; where other work on this machine holds up everything, so it does this.
+        assert statistics.median(took_s) < 1 + 10 * usual_s, (took_s, usual_s)
+    see_all(clients)
+
+
+def kept_by(cluster: ClusterHarness, keeper: str) -> list[int]:
+    """Numbers of three locks of that name whose keeper the node is."""
+    return [number for number in range(100) if keepers_of(cluster, f"{keeper}/{number}")[0] == keeper][:3]
+
+
+def alive(client: Client) -> set[str]:
+    """The names of the nodes that this one takes for alive."""
+    return {name for name, state in client.states().items() if state == "alive"}
+
+
+def test_without_a_majority_it_says_not_applied_and_weaker_levels_go_on(
+    cluster3: ClusterHarness, clients: dict[str, Client]
+) -> None:
+    with kvstore.connect(cluster3.endpoints, timeout=1.5) as client:
+        client.put("minority", "1")
+        cluster3.kill("n1", "n2")
+
+        def is_noticed() -> bool:
+            with pytest.raises(
+                (kvstore.QuorumUnavailable, kvstore.OutcomeUnknown)
+            ) as told:  # unknown: n3 has not heard
+                client.put("minority", "2")
+            return isinstance(told.value, kvstore.QuorumUnavailable) and told.value.fields["needed"] == 2
+
+        wait_until(is_noticed, "a refusal that says that nothing was written")
+        with pytest.raises((kvstore.QuorumUnavailable, kvstore.ReadTimedOut)):
+            client.get("minority")
+        assert client.get("minority", consistency="eventual") is not None
+        assert client.put("minority/eventual", "3", consistency="eventual").acks >= 1
+        with pytest.raises((kvstore.Unavailable, kvstore.OutcomeUnknown)):
+            client.lock("minority", wait=0).acquire()
+        cluster3.kill("n3")
+        with pytest.raises(kvstore.NoNodeReachable):
+            client.get("minority", consistency="eventual")
+    for name in cluster3.names:
+        cluster3.spawn(name)
+    cluster3.wait_ready()
+    see_all(clients)
+
+
+# -- locks, votes, elections ---------------------------------------------------------------------------------------
+
+
+async def test_who_waits_gets_the_lock_when_it_is_given_back(cluster3: ClusterHarness) -> None:
+    async with kvstore.connect_async(cluster3.endpoints) as client:
+        order: list[str] = []
+
+        async def work(name: str) -> None:
+            async with client.lock("turns", ttl=5, owner=name) as lock:
+                order.append(name)
+                await client.put("turns", name, fence=lock)
+
+        async with asyncio.TaskGroup() as group, client.lock("turns", ttl=5, owner="first") as first:
+            for number in range(1, 6):
+                group.create_task(work(str(number)))
+                await _until_waiting(client, "turns", number)
+            with pytest.raises(kvstore.LockHeld) as held:
+                await client.lock("turns", wait=0).acquire()
+            assert held.value.holder == "first"
+            await client.put("turns", "first", fence=first)
+        assert order == list("12345")
+        with pytest.raises(kvstore.Fenced) as fenced:
+            await client.put("turns", "late", fence=kvstore.Fence("turns", 1))
+        assert fenced.value.fence is not None
+        with pytest.raises(kvstore.BadFence):
+            await client.put("turns", "typo", fence=kvstore.Fence("turns", fenced.value.fence + 10**6))
+
+
+async def test_who_stops_waiting_is_passed_over(cluster3: ClusterHarness) -> None:
+    async with kvstore.connect_async(cluster3.endpoints) as client:
+        async with client.lock("passed over", ttl=30):
+            gone = asyncio.ensure_future(client.lock("passed over", owner="gone").acquire())
+            await _until_waiting(client, "passed over", 1)
+            next_one = client.lock("passed over", owner="next")
+            waiting = asyncio.ensure_future(next_one.acquire())
+            await _until_waiting(client, "passed over", 2)
+            gone.cancel()
+            with pytest.raises(asyncio.CancelledError):
+                await gone
+        async with asyncio.timeout(20):
+            await waiting
+        await next_one.release()
+
+
+async def test_a_lock_is_held_through_the_death_of_the_node_it_came_from(
+    cluster3: ClusterHarness, clients: dict[str, Client]
+) -> None:
+    async with kvstore.connect_async(cluster3.endpoints) as client, client.lock("survives", ttl=3) as lock:
+        cluster3.kill("n1")
+        await asyncio.sleep(3 * 3)  # leases: time has to pass for them
+        lock.check()
+        info = await client.lock_info("survives")
+        assert info is not None
+        assert (info.holder, info.fence) == (lock.owner, lock.fence)
+        await client.put("survives", "still", fence=lock)
+    back_again(cluster3, clients, "n1")  # not in a thread of its own, with which the node would end
+
+
+PAUSED = """
+import sys, time, kvstore
+with kvstore.connect(sys.argv[1:]) as client:
+    try:
+        with client.lock("paused", ttl=1, owner="paused") as lock:
+            fence = lock.fenced
+            print("held", flush=True)
+            sys.stdin.readline()  # is stopped here, and goes on long after its lease
+            try:
+                client.put("paused", "late", fence=fence)
+            except kvstore.Fenced:
+                print("fenced", flush=True)
+            try:
+                client.put("paused", "late", fence=lock)
+            except kvstore.LockLost:
+                print("lost", flush=True)
+    except kvstore.LockLost:
+        print("told at the end", flush=True)
+"""
+
+
+async def test_a_read_under_a_fence_shuts_out_who_held_the_lock_before(cluster3: ClusterHarness) -> None:
+    async with kvstore.connect(cluster3.endpoints) as client:
+        await client.put("read first", "5")
+        async with client.lock("read first") as lock:
+            old = lock.fenced
+            assert await client.get("read first", fence=lock) is not None
+        async with client.lock("read first") as lock:
+            found = await client.get("read first", fence=lock, r="all")
+            assert found is not None
+            assert found.receipt is not None
+            assert (found.text, found.receipt.acks) == ("5", 3)
+            for late in (client.put("read first", "6", fence=old), client.get("read first", fence=old)):
+                with pytest.raises(kvstore.Fenced) as fenced:
+                    await late
+                assert (fenced.value.fence, fenced.value.version) == (lock.fence, found.version)
+            (refused,) = await client.batch([kvstore.Get("read first", fence=old)])
+            assert isinstance(refused, kvstore.Fenced)
+            assert await client.get("nothing there", fence=lock) is None
+            (again,) = await client.batch([kvstore.Get("read first", fence=lock)])
+            assert isinstance(again, kvstore.Value)
+            with pytest.raises(kvstore.Fenced):
+                await client.put("nothing there", "6", fence=old)
+            with pytest.raises(kvstore.BadFence):
+                await client.get("read first", fence=kvstore.Fence("read first", lock.fence + 10**6))
+            with pytest.raises(kvstore.NeedsStrong):
+                await client.get("read first", fence=lock, consistency="weak")
+
+
+def test_a_paused_holder_is_fenced_off_and_told(cluster3: ClusterHarness, client: kvstore.Client) -> None:
+    process = subprocess.Popen(
+        [sys.executable, "-c", PAUSED, *cluster3.endpoints],
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        text=True,
+        env=clean_environment(),
+    )
+    try:
+        assert process.stdout is not None
+        assert process.stdin is not None
+        assert process.stdout.readline() == "held\n"
+        process.send_signal(signal.SIGSTOP)
+        with client.lock("paused", ttl=5, owner="next", wait=30) as lock:
+            client.put("paused", "next", fence=lock)
+            process.send_signal(signal.SIGCONT)
+            rest, _ = process.communicate("\n", timeout=30)
+        assert rest.splitlines() == ["fenced", "lost", "told at the end"]
+        found = client.get("paused")
+        assert found is not None
+        assert found.text == "next"
+    finally:
+        process.kill()
+        process.wait()
+
+
+@pytest.mark.timeout(300)
+async def test_many_waiters_leave_room_for_other_calls(cluster3: ClusterHarness) -> None:
+    async with kvstore.connect_async(cluster3.endpoints) as client:
+        async with client.lock("crowded", ttl=30):
+            waiting: list[asyncio.Future[object]] = []
+            while len(waiting) < WAITERS:  # all at once, some could not connect in time to a busy machine
+                locks = [client.lock("crowded", ttl=30) for _ in range(30)]
+                waiting += [asyncio.ensure_future(lock.acquire()) for lock in locks]
+                await _until_waiting(client, "crowded", len(waiting))
+            began = time.monotonic()
+            await client.put("crowded", "through")
+            assert time.monotonic() - began < 20, "the waiters wait for ever"
+            for task in waiting:
+                task.cancel()
+            await asyncio.gather(*waiting, return_exceptions=True)
+        async with client.lock("crowded", ttl=30, wait=30):
+            pass
+
+
+def test_a_semaphore(client: kvstore.Client) -> None:
+    first, second, third = (client.lock("two at once", permits=2, wait=0, owner=owner) for owner in "abc")
+    with first, second:
+        with pytest.raises(kvstore.LockHeld):
+            third.acquire()
+        info = client.lock_info("two at once")
+        assert info is not None
+        assert (info.permits, [holder.owner for holder in info.holders]) == (2, ["a", "b"])
+        assert [info.name for info in client.locks("two at")] == ["two at once"]
+    assert client.lock_info("two at once") is None
+    assert client.locks("two at") == []
+
+
+def test_a_vote_has_one_winner_whoever_asks(cluster3: ClusterHarness, client: kvstore.Client) -> None:
+    assert client.vote_result("colour") is None
+
+    def propose(number: int) -> kvstore.Decision:
+        return client.vote("colour", f"c{number}", {"number": number})
+
+    with ThreadPoolExecutor(10) as pool:
+        decisions = list(pool.map(propose, range(30)))
+    assert len({decision.winner for decision in decisions}) == 1
+    assert sum(decision.is_new for decision in decisions) == 1
+    result = client.vote_result("colour")
+    assert result is not None
+    assert f"c{result.value['number']}" == result.winner == decisions[0].winner
+
+
+def test_leadership_passes_on(client: kvstore.Client) -> None:
+    first, second = client.election("office", candidate="first"), client.election("office", candidate="second", wait=30)
+    assert first.leader() is None
+    with ThreadPoolExecutor(1) as pool:
+        with first:
+            assert first.leader() == kvstore.Leader("office", "first", first.term)
+            waiting = pool.submit(second.campaign)
+            with pytest.raises(kvstore.LockHeld):
+                client.election("office", candidate="third", wait=0).campaign()
+            term = first.term
+            client.put("office", "first", fence=first)
+        waiting.result(30)
+    assert second.is_leader
+    assert second.term > term
+    client.put("office", "second", fence=second)
+    with pytest.raises(kvstore.Fenced):
+        client.put("office", "first", fence=kvstore.Fence("office", term))
+    second.resign()
+
+
+async def _until_waiting(client: kvstore.AsyncClient, name: str, count: int) -> None:
+    async with asyncio.timeout(150):
+        while True:
+            info = await client.lock_info(name)
+            if info is not None and info.waiters >= count:
+                return
+            await asyncio.sleep(0.2)

@@ -1,0 +1,65 @@
+"""Each file of examples/ runs to its end on every store, although the member that it asks first dies under it."""
+
+from __future__ import annotations
+
+import signal
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+from tests.support.cluster_harness import ClusterHarness, clean_environment
+from tests.support.etcd import EtcdCluster
+from tests.support.repository import ROOT
+
+EXAMPLES = ROOT / "examples"
+LAST_LINES = {
+    "cache": "tea costs 5, says the cache",
+    "job_queue": "300 jobs are done",
+    "leader": "all have led, and all have followed",
+    "rate_limiter": "20 of 40 requests were allowed",
+    "reload_config": "running with {'colour': 'green'}",
+}
+
+
+def hold_once_begun(example: subprocess.Popen[bytes]) -> None:
+    assert example.stdout is not None
+    example.stdout.read(1)
+    example.send_signal(signal.SIGSTOP)
+
+
+Mortal = tuple[str, Callable[[], None] | None]
+"""A store's address, and what kills its first member, if it has members."""
+
+
+@pytest.fixture(params=["file", "nodes", "etcd"])
+def store(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Mortal]:
+    if request.param == "file":
+        yield f"file:{tmp_path / 'app.db'}", None
+    elif request.param == "nodes":
+        with ClusterHarness(tmp_path) as cluster:
+            yield ",".join(cluster.endpoints), lambda: cluster.kill("n1")
+    else:
+        with EtcdCluster(tmp_path) as etcd:
+            yield etcd.address, lambda: etcd.kill(0)
+
+
+def test_the_recipes_outlive_a_member(store: Mortal) -> None:
+    address, kill = store
+    with ThreadPoolExecutor() as threads, ExitStack() as stack:
+        environment, running = clean_environment(KVSTORE_ENDPOINTS=address), {}
+        for path in EXAMPLES.glob("*.py"):
+            example = subprocess.Popen([sys.executable, "-u", path], bufsize=0, stdout=subprocess.PIPE, env=environment)
+            running[path.stem] = stack.enter_context(example)
+            stack.callback(example.kill)
+        if kill is not None:
+            list(threads.map(hold_once_begun, running.values()))
+            kill()
+        for example in running.values():
+            example.send_signal(signal.SIGCONT)
+        ends = {name: (one.communicate()[0].decode().splitlines()[-1], one.returncode) for name, one in running.items()}
+    assert ends == {name: (line, 0) for name, line in LAST_LINES.items()}

@@ -1,0 +1,123 @@
+"""What the client promises beyond one answer of one node: a write counts once, and a session never falls behind."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import AsyncIterator, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import asynccontextmanager
+
+import aiohttp
+import pytest
+from aiohttp import web
+from aiohttp.test_utils import RawTestServer
+from yarl import URL
+
+import kvstore
+from kvstore.api.sessions import KEYS_MAX
+from tests.support.cluster_harness import ClusterHarness, wait_until
+from tests.support.faulty_links import Links
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterHarness]:
+    with Links(tmp_path_factory.mktemp("promises")) as linked:
+        yield linked
+
+
+def test_each_increment_counts_once_while_a_node_falls_silent(cluster: Links) -> None:
+    with kvstore.connect(cluster.endpoints, timeout=60, routing=False) as client, ThreadPoolExecutor(4) as threads:
+        sums = threads.map(client.incr, ["hits"] * 60)
+        wait_until(lambda: client.exists("hits"), "the first increment")
+        cluster.stop("n1")
+        try:
+            assert sorted(sums) == [*range(1, 61)]
+        finally:
+            cluster.cont("n1")
+        cluster.wait_ready()
+        assert client.incr("hits") == 61
+
+
+@asynccontextmanager
+async def losing_answers(cluster: Links, count: float) -> AsyncIterator[str]:
+    """The address of a proxy before n1 that hangs up in place of so many of its first answers."""
+
+    async def hand_on(request: web.Request) -> web.Response:
+        nonlocal count
+        url, body = URL(cluster.url("n1") + request.raw_path, encoded=True), await request.read()
+        async with aiohttp.request(request.method, url, headers=request.headers, data=body) as answer:
+            body = await answer.read()
+        if (count := count - 1) >= 0:
+            request.transport.abort()
+        return web.Response(status=answer.status, headers=answer.headers, body=body)
+
+    async with RawTestServer(hand_on) as proxy:
+        yield str(proxy.make_url("")).rstrip("/")
+
+
+async def test_the_key_of_an_unknown_outcome_finds_out_what_became_of_it(cluster: Links) -> None:
+    async with losing_answers(cluster, math.inf) as url, kvstore.connect(url, timeout=2) as client:
+        with pytest.raises(kvstore.OutcomeUnknown) as unknown:
+            await client.incr("paid")
+    key = unknown.value.idempotency_key
+    async with kvstore.connect(cluster.url("n2"), timeout=30) as client:
+        assert await client.incr("paid", idempotency_key=key) == 1
+    async with aiohttp.request("POST", f"{cluster.url('n3')}/v1/incr/paid", headers={"Idempotency-Key": key}) as answer:
+        assert (await answer.json())["value"] == 1
+
+
+@pytest.mark.parametrize("key", [None, "mine"])
+async def test_a_batch_whose_answer_is_lost_is_carried_out_once(cluster: Links, key: str | None) -> None:
+    async with losing_answers(cluster, 1) as url, kvstore.connect(url, timeout=30) as client:
+        (written,) = await client.batch([kvstore.Put(f"batch/{key}", "", if_match=None)], idempotency_key=key)
+        assert written.version == (await client.get(f"batch/{key}")).version
+    async with losing_answers(cluster, 1) as url, kvstore.connect(url, timeout=30) as client:
+        assert await client.delete_prefix(f"batch/{key}", idempotency_key=key and "my other") == 1
+
+
+@pytest.mark.parametrize("wait", [0, 30])
+async def test_a_lock_whose_grant_is_lost_is_held_long_before_that_runs_out(cluster: Links, wait: float) -> None:
+    async with (
+        losing_answers(cluster, 1) as url,
+        kvstore.connect(url, timeout=30) as client,
+        client.lock("lost", ttl=3600, wait=wait) as lock,
+    ):
+        assert (await client.lock_info("lost")).fence == lock.fence
+
+
+def test_a_node_that_is_heard_and_can_call_nobody_keeps_no_key_from_the_others(cluster: Links) -> None:
+    for other in cluster.others("n1"):
+        cluster.cut_one_way("n1", other)
+    wait_until(lambda: cluster.unready_because("n1"), "n1 to find that it reaches nobody")
+    with kvstore.connect(cluster.url("n2"), timeout=10) as client:
+        for number in range(12):  # n1 is the primary of some
+            with client.lock(f"one-way/{number}", wait=0) as lock:
+                client.put(f"one-way/{number}", "", fence=lock)
+    cluster.heal()
+    cluster.wait_ready()
+
+
+def test_a_session_is_shown_nothing_by_a_replica_that_is_behind_it(cluster: Links) -> None:
+    keys = ["written", "deleted", "seen deleted", "seen deleted in a transaction", "beyond its room"]
+    with kvstore.connect(cluster.url("n1"), timeout=30) as client:
+        for key in [*keys, "unchanged"]:
+            client.put(key, "old", w="all")
+        cluster.cut(["n3"], ["n1", "n2"])
+        client.txn([kvstore.Delete(key) for key in keys[2:4]])
+        session = client.session(consistency="weak")
+        session.get("unchanged")
+        session.put(keys[0], "new")
+        session.delete(keys[1])
+        assert [session.get(keys[2]), *session.txn([kvstore.Get(keys[3])])] == [None, None]
+        for number in range(KEYS_MAX):
+            session.exists(str(number))
+        assert session.put(keys[4], "new").level == "strong"
+    with kvstore.connect(cluster.url("n3"), timeout=30, consistency="eventual") as client:
+        later = client.session(session.header)
+        assert later.exists("unchanged")
+        for key in keys:
+            assert client.exists(key)
+            with pytest.raises((kvstore.Unavailable, kvstore.ReadFailed)):
+                later.get(key, timeout=0.2)
+    cluster.heal()
+    cluster.wait_ready()

@@ -1,0 +1,206 @@
+"""Concurrent calls share HTTP requests, and each keeps its own result, error, cancellation and access check."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from base64 import b64decode, b64encode
+from collections.abc import AsyncIterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+import kvstore
+from tests.support.cluster_harness import ClusterHarness
+from tests.support.http_client import Client
+
+
+class Relay:
+    """A TCP relay in front of a node, which records the requests and can lose the response to a shared one."""
+
+    def __init__(self, address: str) -> None:
+        self._host, _, self._port = address.rpartition(":")
+        self.sent = b""
+        self.loses_shared_response = False
+        self.delay_s = 0.0
+        self.url = ""
+
+    async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        node_reader, node_writer = await asyncio.open_connection(self._host, int(self._port))
+        is_doomed = False
+
+        async def upstream() -> None:
+            nonlocal is_doomed
+            while data := await reader.read(1 << 16):
+                self.sent += data
+                if self.loses_shared_response and data.startswith(b"POST /v1/calls"):
+                    self.loses_shared_response, is_doomed = False, True
+                node_writer.write(data)
+            node_writer.close()
+
+        forwarding = asyncio.create_task(upstream())
+        try:
+            while (data := await node_reader.read(1 << 16)) and not is_doomed:
+                await asyncio.sleep(self.delay_s)
+                writer.write(data)
+        finally:
+            forwarding.cancel()
+            writer.close()
+            node_writer.close()
+
+    @property
+    def requests(self) -> int:
+        return self.sent.count(b" HTTP/1.1\r\n")
+
+
+@pytest.fixture
+async def relay(cluster3: ClusterHarness) -> AsyncIterator[Relay]:
+    made = Relay(cluster3.http_address("n1"))
+    server = await asyncio.start_server(made.serve, "127.0.0.1", 0)
+    made.url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
+    yield made
+    server.close()
+
+
+async def test_concurrent_calls_share_requests_and_keep_their_results(relay: Relay) -> None:
+    large = bytes(range(256)) * 1_000
+    async with kvstore.connect(relay.url, timeout=30) as client:
+        await client.put("large", large)
+        await asyncio.gather(*(client.put(f"own/{number}", str(number)) for number in range(60)))
+        *found, absent, big, refused = await asyncio.gather(
+            *(client.get(f"own/{number}") for number in range(60)),
+            client.get("absent"),
+            client.get("large"),
+            client.put("own/0", "again", create=True),
+            return_exceptions=True,
+        )
+    assert [(one.text, one.receipt.level) for one in found] == [(str(number), "strong") for number in range(60)]
+    assert (absent, big.value, type(refused)) == (None, large, kvstore.Exists)
+    assert relay.requests < 20
+
+
+async def test_calls_of_threads_share_requests(relay: Relay) -> None:
+    def count_in_threads() -> list[int]:
+        with kvstore.connect(relay.url, timeout=30) as client, ThreadPoolExecutor(32) as pool:
+            client.get("threads")
+            return list(pool.map(lambda _: client.incr("threads"), range(320)))
+
+    assert sorted(await asyncio.to_thread(count_in_threads)) == list(range(1, 321))
+    assert b"POST /v1/calls" in relay.sent
+
+
+async def test_writes_whose_shared_response_is_lost_are_applied_once(relay: Relay) -> None:
+    async with kvstore.connect(relay.url, timeout=30) as client:
+        await client.get("lost")
+        relay.loses_shared_response = True
+        assert sorted(await asyncio.gather(*(client.incr("lost") for _ in range(20)))) == list(range(1, 21))
+    assert not relay.loses_shared_response
+
+
+async def test_a_cancelled_call_is_not_sent_and_leaves_the_others_alone(relay: Relay) -> None:
+    async with kvstore.connect(relay.url, timeout=30) as client:
+        await client.get("cancel/")
+        calls = [asyncio.create_task(client.put(f"cancel/{number}", "x")) for number in range(5)]
+        await asyncio.sleep(0)
+        calls[3].cancel()
+        await asyncio.wait(calls)
+        assert [entry.key[-1] async for entry in client.list("cancel/")] == ["0", "1", "2", "4"]
+
+
+async def test_free_locks_are_acquired_in_shared_requests_and_a_held_one_is_waited_for(relay: Relay) -> None:
+    async with kvstore.connect(relay.url, timeout=30) as client:
+        held = client.lock("shared/0")
+        await held.acquire()
+        waiter, *free = [client.lock(f"shared/{number}", wait=60) for number in range(40)]
+        before = relay.requests
+        waiting = asyncio.create_task(waiter.acquire())
+        await asyncio.gather(*(lock.acquire() for lock in free))
+        assert relay.requests - before < 10
+        assert not waiting.done()
+        await held.release()
+        await waiting
+        await asyncio.gather(*(lock.release() for lock in (waiter, *free)))
+
+
+async def test_a_lock_is_not_left_held_by_a_cancelled_call_of_a_shared_request(relay: Relay) -> None:
+    async with kvstore.connect(relay.url, timeout=30) as client:
+        await client.get("cancelled")
+        names = [f"cancelled/{number}" for number in range(5)]
+        calls = [asyncio.create_task(client.lock(name, ttl=600, wait=60).acquire()) for name in names]
+        while b"POST /v1/calls" not in relay.sent:  # noqa: ASYNC110
+            await asyncio.sleep(0)
+        assert all(call.cancel() for call in calls[1:])
+        await asyncio.wait(calls)
+        for name in names[1:]:
+            async with client.lock(name, wait=30):
+                pass
+
+
+async def test_a_wait_goes_on_after_a_first_try_that_outlasted_the_timeout(
+    cluster3: ClusterHarness, relay: Relay
+) -> None:
+    async with kvstore.connect(cluster3.endpoints) as other, kvstore.connect(relay.url, timeout=1) as client:
+        held = other.lock("outlasted", ttl=60)
+        await held.acquire()
+        await client.get("outlasted")
+        relay.delay_s = 1.2
+        waiting = asyncio.create_task(client.lock("outlasted", wait=60).acquire())
+        while b"KV-Waited" not in relay.sent and not waiting.done():  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+        relay.delay_s = 0
+        await held.release()
+        await waiting
+
+
+def test_a_call_cannot_wait_for_a_lock(clients: dict[str, Client]) -> None:
+    body = b64encode(b'{"owner": "me", "wait": "10s"}').decode()
+    calls = json.dumps([["POST", "/v1/locks/waited", {"Content-Type": "application/json"}, body]]).encode()
+    _, status, _, problem = clients["n1"].call("POST", "/v1/calls", calls, {"Content-Type": "application/json"}).json()
+    assert status == 400
+    assert b"cannot wait" in b64decode(problem)
+
+
+async def test_a_slow_call_does_not_hold_up_the_others(relay: Relay) -> None:
+    async with kvstore.connect(relay.url, timeout=60) as client:
+        version = int((await client.put("slow", "old")).version, 16)
+        future_version = f"{version + (1 << 22):016x}"  # The read waits until the key has a newer version.
+        calls = [client.get("first"), client.get("slow", at_least=future_version), client.put("quick", "x")]
+        first, slow, quick = map(asyncio.create_task, calls)
+        await asyncio.gather(first, quick)
+        assert not slow.done()
+        for _ in range(2):  # The first write may use a ballot that was prepared with the old value.
+            await client.put("slow", "new")
+        assert (await slow).text == "new"
+    assert b"POST /v1/calls" in relay.sent
+
+
+async def test_each_call_has_its_own_access_check(tmp_path: Path) -> None:
+    root = "r" * 40
+    (tmp_path / "root").write_text(root)
+    with ClusterHarness(tmp_path, 1, replicas=1, flags=["--root-token-file", str(tmp_path / "root")]) as cluster:
+        with closing(Client(cluster.http_address("n1"))) as plain:
+            headers = {"Authorization": f"Bearer {root}", "Content-Type": "application/json"}
+            body = json.dumps({"name": "app", "allow": ["write:app/"]}).encode()
+            token = plain.call("POST", "/v1/tokens", body, headers).json()["token"]
+        async with kvstore.connect(cluster.endpoints, token=token, timeout=30) as client:
+            await client.put("app/first", "x")
+            calls = [client.put(key, "x") for key in ("app/1", "app/2", "app/3", "other", "app/4")]
+            results = await asyncio.gather(*calls, client.get("app/1"), client.incr("app/n"), return_exceptions=True)
+            for _ in range(3):
+                await client.put("app/secret", "x", content_type="text/plain")
+            with pytest.raises(kvstore.NotAllowed):  # It has the same headers as those puts, but also reads.
+                await client.getset("app/secret", "y", content_type="text/plain")
+    refused = [isinstance(result, kvstore.NotAllowed) for result in results]
+    assert refused == [False, False, False, True, False, True, True]
+
+
+@pytest.mark.parametrize(
+    "bad",
+    [["GET", "/v1/watch"], ["PUT", "/v1/kv/a", {"Content-Type": "a\r\nX: y"}], ["GET", "/v1/kv/a", {"Host": "x"}]],
+)
+def test_no_call_runs_if_one_is_malformed(clients: dict[str, Client], bad: list[object]) -> None:
+    body = json.dumps([["PUT", "/v1/kv/malformed", {}, "eA=="], bad]).encode()
+    assert clients["n1"].call("POST", "/v1/calls", body, {"Content-Type": "application/json"}).status == 400
+    assert clients["n1"].get("malformed").status == 404

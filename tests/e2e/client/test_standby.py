@@ -1,0 +1,62 @@
+"""A standby survives restarts of real nodes, and keeps its place in the queue."""
+
+from __future__ import annotations
+
+import asyncio
+
+import kvstore
+from tests.support.cluster_harness import clean_environment, kvstore_command
+from tests.support.http_client import Client
+from tests.support.lock_waiters import until
+
+
+async def has_waiters(client, count):
+    async def are_queued():
+        try:
+            return (await client.lock_info("job")).waiters == count
+        except kvstore.KvstoreError:
+            return False
+
+    await until(are_queued, f"{count} waiters")
+
+
+async def test_standbys_outlast_an_outage_that_is_longer_than_their_timeout(cluster3, caplog):
+    elected = []
+
+    async def stand(name, node):
+        async with kvstore.connect_async(cluster3.url(node), timeout=1) as own, own.election("job", candidate=name):
+            elected.append(name)
+
+    async def has_noticed():
+        return "the wait for the lock 'job' goes on" in caplog.text
+
+    async with kvstore.connect_async(cluster3.endpoints, timeout=30) as client, asyncio.TaskGroup() as tasks:
+        async with client.lock("job", ttl=600):
+            tasks.create_task(stand("first", "n1"))
+            await has_waiters(client, 1)
+            arguments = ("lock", "run", "job", "--wait=forever", f"--endpoints={cluster3.url('n3')}", "--", "true")
+            command = await asyncio.create_subprocess_exec(*kvstore_command(*arguments), env=clean_environment())
+            try:
+                await has_waiters(client, 2)
+                await asyncio.to_thread(cluster3.terminate, "n1")
+                cluster3.kill("n2")
+                await until(has_noticed, "the standby to run out of nodes")
+                cluster3.spawn("n1")
+                cluster3.spawn("n2")
+                await asyncio.to_thread(cluster3.wait_ready)
+
+                async def is_in_order():
+                    with_details = Client(cluster3.http_address("n3"))
+                    try:
+                        locks = with_details.call("GET", "/v1/locks?details=true").json().get("locks", [])
+                    finally:
+                        with_details.close()
+                    return [[one["node"] for one in lock["waiting"]] for lock in locks] == [["n1", "n3"]]
+
+                await until(is_in_order, "the first standby to be back at the head of the queue")
+            except BaseException:
+                command.kill()
+                await command.wait()
+                raise
+        assert await asyncio.wait_for(command.wait(), 60) == 0
+    assert elected == ["first"]

@@ -1,0 +1,197 @@
+"""Watches and sessions on a store that is unreachable or goes back in time, on a file, a node and etcd."""
+
+from __future__ import annotations
+
+import shutil
+import sqlite3
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, closing, contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+
+import kvstore
+from tests.contracts.stores.test_watches import take
+from tests.e2e.cluster.test_membership_changes import wait_said
+from tests.support.cli_runner import Cli
+from tests.support.cluster_harness import ClusterHarness, wait_until
+from tests.support.etcd import EtcdCluster
+from tests.support.http_client import Client
+
+
+@dataclass
+class Backend:
+    address: str
+    data: Path
+    stopped: Callable[[], AbstractContextManager[None]]
+
+    @property
+    def read_timeout_s(self) -> float:
+        """A node waits for a missing version until the timeout; the other stores respond at once."""
+        return 3 if self.address.startswith("http") else 30
+
+    def save(self) -> None:
+        with self.stopped():
+            copy = shutil.copytree if self.data.is_dir() else shutil.copyfile
+            copy(self.data, self.data.with_name("saved"))
+
+    def put_back(self) -> None:
+        saved = self.data.with_name("saved")
+        with self.stopped():
+            if saved.is_dir():
+                shutil.rmtree(self.data)
+                shutil.copytree(saved, self.data)
+            else:
+                with self.data.open("r+b") as file:  # without truncating first, so that no reader finds it empty
+                    file.truncate(file.write(saved.read_bytes()))
+
+
+@pytest.fixture(params=["file", "node", "etcd"])
+def backend(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Backend]:
+    @contextmanager
+    def locked_file() -> Iterator[None]:
+        with closing(sqlite3.connect(tmp_path / "app.db", timeout=30)) as connection:
+            connection.execute("BEGIN EXCLUSIVE")
+            yield
+
+    @contextmanager
+    def stopped_node() -> Iterator[None]:
+        nodes.kill("n1")
+        yield
+        nodes.restart("n1")
+
+    @contextmanager
+    def stopped_etcd() -> Iterator[None]:
+        etcd.kill(0)
+        yield
+        etcd.start(0)
+
+    if request.param == "file":
+        yield Backend(f"file:{tmp_path / 'app.db'}", tmp_path / "app.db", locked_file)
+    elif request.param == "node":
+        with ClusterHarness(tmp_path, 1, flags=["--new-cluster"]) as nodes:
+            yield Backend(nodes.url("n1"), nodes.data("n1"), stopped_node)
+    else:
+        with EtcdCluster(tmp_path, 1) as etcd:
+            yield Backend(etcd.address, tmp_path / "m0", stopped_etcd)
+
+
+def follow(watch: kvstore.Watch, mirror: dict[str, str], expected: dict[str, str]) -> kvstore.Event:
+    """Apply events to the mirror until it equals what is expected, and return the last one."""
+    while True:
+        (event,) = take(watch)
+        if event.kind == "put":
+            mirror[event.key] = event.text
+        else:
+            mirror.pop(event.key, None)
+        if mirror == expected:
+            return event
+
+
+def test_a_store_goes_back_in_time(backend: Backend) -> None:
+    good, mirror = {"app/changed": "good", "app/deleted": "good"}, {}
+    with kvstore.connect(backend.address, timeout=30) as db:
+        db.batch([kvstore.Put(key, value) for key, value in good.items()])
+        backend.save()
+        with db.watch("app/", values=True, initial=True) as watch:
+            follow(watch, mirror, good)
+            session = db.session()
+            session.put("app/changed", "bad")
+            db.delete("app/deleted")
+            added = session.put("app/added", "bad")
+            last = follow(watch, mirror, {"app/changed": "bad", "app/added": "bad"})
+
+            backend.put_back()
+            follow(watch, mirror, good)
+            assert watch.resets == 1
+            with pytest.raises(kvstore.VersionLost, match="start a new session"):
+                db.session(session.header).get("app/changed", timeout=backend.read_timeout_s)
+
+            again = db.put("app/added", "again")  # etcd gives it a lower version than the lost write had
+            assert (again.version < added.version) == backend.address.startswith("etcd")
+            follow(watch, mirror, good | {"app/added": "again"})
+        for _ in range(3):  # etcd passes the revision in the saved id
+            db.put("other", "")
+        with db.watch("app/", values=True, after=last.id) as resumed:
+            follow(resumed, {}, mirror)
+            assert resumed.resets == 1
+
+
+@pytest.mark.parametrize("backend", ["etcd"], indirect=True)
+def test_a_restored_etcd_gives_a_known_version_to_another_value(backend: Backend) -> None:
+    with kvstore.connect(backend.address, timeout=30) as db:
+        db.put("app/key", "first")
+        backend.save()
+        with db.watch("app/", values=True) as watch:
+            lost = db.put("app/key", "lost")
+            (event,) = take(watch)
+            # The watch reads only one batch ahead, so this unread event keeps it from seeing the restore too early.
+            db.put("app/key", "unread")
+            wait_until(watch._watch._coming.done, "the event to be read ahead")
+            backend.put_back()
+            assert db.put("app/key", "other").version == lost.version
+            db.put("app/key", "newest")
+            assert [one.text for one in take(watch, 2)] == ["unread", "newest"]
+        with db.watch("app/", values=True, after=event.id) as resumed:
+            assert (take(resumed)[0].text, resumed.resets) == ("newest", 1)
+        with db.watch("app/", values=True, after=event.id.partition("-")[0]) as from_older_release:
+            assert (take(from_older_release)[0].text, from_older_release.resets) == ("newest", 0)
+
+
+def test_an_outage_is_reported_to_programs_and_in_the_log(backend: Backend, caplog: pytest.LogCaptureFixture) -> None:
+    with (
+        kvstore.connect(backend.address, timeout=30) as db,
+        db.watch("app/") as patient,
+        db.watch("app/", max_outage=0.2) as limited,
+        Cli([backend.address]).started("watch", "app/", "--max-outage", "3s") as command,
+    ):
+        try:
+            wait_said(command, b"watching")
+            assert (patient.is_connected, patient.disconnected_for) == (True, 0)
+            with backend.stopped():
+                wait_until(lambda: not patient.is_connected, "the outage to be noticed without a call of next()")
+                with pytest.raises(kvstore.Unavailable, match="may be stale"):
+                    limited.next(30)
+                wait_said(command, b"is disconnected and keeps retrying")
+                assert command.wait(30) == 5
+                wait_until(lambda: "is disconnected" in caplog.text, "the warning")
+                assert patient.disconnected_for > 1
+        finally:
+            command.kill()
+        wait_until(lambda: patient.is_connected, "the watch to reconnect")
+        assert ("connected again" in caplog.text, limited.is_connected) == (True, False)
+        db.put("app/key", "")
+        assert take(patient)[0].key == "app/key"
+
+
+def test_an_absent_key_with_a_version_that_the_store_never_had(backend: Backend) -> None:
+    with kvstore.connect(backend.address, timeout=30) as db:
+        db.put("key", "")
+        assert db.get("key", at_least=db.delete("key").version) is None
+        with pytest.raises(kvstore.VersionLost) as error:
+            db.get("absent", at_least="7000000000000000", timeout=backend.read_timeout_s)
+        assert isinstance(error.value, kvstore.QuorumUnavailable)
+        assert (error.value.code, error.value.status in (None, 503)) == ("version-lost", True)
+
+
+def test_a_cluster_is_restored_from_a_backup_at_the_same_address(tmp_path: Path) -> None:
+    mirror, backup = {}, str(tmp_path / "backup")
+    with ClusterHarness(tmp_path, 1, replicas=1) as nodes, kvstore.connect(nodes.endpoints, timeout=30) as db:
+        db.put("app/kept", "good")
+        assert Cli(nodes.endpoints)("backup", backup).code == 0
+        session = db.session()
+        session.put("app/kept", "bad")
+        session.put("app/added", "bad")
+        with db.watch("app/", values=True, initial=True) as watch:
+            follow(watch, mirror, {"app/kept": "bad", "app/added": "bad"})
+            nodes.kill("n1")
+            shutil.rmtree(nodes.data("n1"))
+            nodes.restart("n1")
+            assert Cli(nodes.endpoints)("restore", backup).code == 0
+            follow(watch, mirror, {"app/kept": "good"})
+        with closing(Client(nodes.http_address("n1"))) as http:
+            answer = http.call("GET", "/v1/kv/app/added", None, {"KV-Session": session.header})
+        assert (answer.status, answer.json()["code"]) == (409, "version-lost")
+        assert "KV-Session: new" in answer.json()["detail"]
+        assert session.get("app/kept").text == "good", "a restored key has a new, higher version"

@@ -1,0 +1,115 @@
+"""A retry gets the first response at any node, whatever that node's settings or release."""
+
+from __future__ import annotations
+
+import json
+from contextlib import closing
+from itertools import permutations
+
+import pytest
+
+import kvstore
+from tests.e2e.cluster.test_upgrade import MixedCluster, source_of
+from tests.support.http_client import Client, see_all, until_ok
+
+pytestmark = pytest.mark.cluster
+
+JSON = {"Content-Type": "application/json"}
+LARGE = b"x" * 100_000
+ROOMY = ("--value-bytes-max=2MiB", "--consistency=strong")
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    """n1 runs the first release with idempotency keys, n2 has the same settings, and n3 has others."""
+    folder = tmp_path_factory.mktemp("settings")
+    mixed = MixedCluster(folder, source_of("4ccdb3c", folder), "kvstore")
+    mixed.old = {"n1"}
+    mixed.node_flags = {"n1": ROOMY, "n2": ROOMY, "n3": ("--value-bytes-max=1KiB", "--consistency=weak")}
+    with mixed:
+        for name in mixed.names:
+            with closing(Client(mixed.http_address(name))) as client:
+                see_all({name: client})
+                until_ok(lambda: client.put("warm", b"", {"Idempotency-Key": "warm"}))
+        yield mixed
+
+
+def send(cluster, node, key, method, path, body=None, headers=()):
+    with closing(Client(cluster.http_address(node))) as client:
+        return client.call(method, path, body, {**dict(headers), "Idempotency-Key": key})
+
+
+def operations(*listed):
+    return json.dumps({"operations": listed}).encode()
+
+
+def requests_for(key):
+    return {
+        "append": ("POST", f"/v1/append/{key}", b"x"),
+        "large append": ("POST", f"/v1/append/{key}", LARGE),
+        "large put": ("PUT", f"/v1/kv/{key}", LARGE),
+        "put that arrives with its headers": ("PUT", f"/v1/kv/{key}", LARGE[:2_000]),
+        "conditional put": ("PUT", f"/v1/kv/{key}", b"x", {"If-None-Match": "*"}),
+        "automatic key": ("DELETE", f"/v1/kv/{key}?idempotency=auto"),
+        "transaction": ("POST", "/v1/txn", operations({"op": "append", "key": key, "value": LARGE.decode()}), JSON),
+        "batch": ("POST", "/v1/batch", operations({"op": "put", "key": key, "value": "x"}), JSON),
+        "automatic batch": ("POST", "/v1/batch?idempotency=auto", operations({"op": "delete", "key": key}), JSON),
+        "prefix delete": ("DELETE", f"/v1/kv?prefix={key}"),
+        "lock": ("POST", f"/v1/locks/{key}", b'{"owner": "me"}', JSON),
+    }
+
+
+@pytest.mark.parametrize("kind", requests_for("k"))
+def test_every_node_replays_the_first_response(cluster, kind):
+    for first, *others in permutations(["n1", "n2"]):
+        key = f"{kind.replace(' ', '-')}-{first}"
+        request = requests_for(key)[kind]
+        applied = send(cluster, first, key, *request)
+        assert applied.status in (200, 201), applied
+        for node in (*others, "n3"):
+            again = send(cluster, node, key, *request)
+            assert (again.status, again.json()) == (applied.status, applied.json()), node
+
+
+def test_a_first_attempt_is_still_refused_and_does_not_use_up_its_key(cluster):
+    for kind, code in {"large put": "too-large", "conditional put": "needs-strong", "transaction": "too-large"}.items():
+        key = f"refused-{kind.replace(' ', '-')}"
+        refused = send(cluster, "n3", key, *requests_for(key)[kind])
+        assert (refused.code, refused.json()["outcome"]) == (code, "not-applied")
+        assert send(cluster, "n3", key, "PUT", f"/v1/kv/{key}", b"small").status == 200
+
+
+def test_another_request_with_the_same_key_is_still_refused(cluster):
+    assert send(cluster, "n2", "reused", "PUT", "/v1/kv/reused", LARGE).status == 200
+    for body in (b"y", LARGE + b"y"):
+        refused = send(cluster, "n3", "reused", "PUT", "/v1/kv/reused", body)
+        assert (refused.code, refused.json()["outcome"]) == ("idempotency-key-reused", "not-applied")
+
+
+def test_an_append_that_does_not_match_an_old_record_has_an_unknown_outcome(cluster):
+    assert send(cluster, "n1", "unsure", "POST", "/v1/append/unsure", b"x").status == 200
+    refused = send(cluster, "n3", "unsure", "POST", "/v1/append/unsure", b"y")
+    assert (refused.code, refused.json()["outcome"]) == ("idempotency-key-reused", "unknown")
+
+
+def test_a_retry_is_replayed_when_its_replica_count_is_no_longer_valid(cluster):
+    applied = send(cluster, "n3", "count", "PUT", "/v1/kv/count?w=1", b"x")
+    again = send(cluster, "n2", "count", "PUT", "/v1/kv/count?w=1", b"x")
+    assert (applied.status, again.json()) == (200, applied.json())
+
+
+def test_the_client_passes_over_an_old_node_that_mistakes_a_retry_for_a_reused_key(cluster):
+    with kvstore.connect(cluster.url("n3"), timeout=30) as db:
+        applied = db.append("mistaken", "x", idempotency_key="mistaken")
+    with kvstore.connect([cluster.url("n1"), cluster.url("n2")], timeout=30, routing=False) as db:
+        assert db.append("mistaken", "x", idempotency_key="mistaken").version == applied.version
+        assert db.get("mistaken").value == b"x"
+
+
+def test_a_retry_that_needs_a_stopped_replica_is_not_told_that_nothing_was_applied(cluster):
+    request = "POST", "/v1/incr/everywhere?w=all&timeout=2s"
+    assert send(cluster, "n2", "everywhere", *request).status == 200
+    cluster.kill("n1")
+    for _ in range(3):
+        again = send(cluster, "n2", "everywhere", *request)
+        assert again.status == 200 or again.json()["outcome"] == "unknown", again

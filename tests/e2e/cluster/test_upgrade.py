@@ -1,0 +1,189 @@
+"""A cluster of the released program is upgraded while it serves, and taken back, until its members have changed."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager
+from pathlib import Path
+from typing import cast
+
+import pytest
+
+import kvstore
+from kvstore.tools.local.node_process import dying_with
+from tests.support.cli_runner import Cli
+from tests.support.cluster_harness import ClusterHarness, clean_environment, wait_until
+from tests.support.forked import Forked
+from tests.support.http_client import Answer, Client, see_all
+from tests.support.repository import ROOT
+from tests.support.steady_load import TIMEOUT_S, SteadyLoad
+
+RELEASE, BEFORE_REQUEST_IDS = "4faefa2", "4ccdb3c"
+REPOSITORY = ROOT
+
+
+class MixedCluster(ClusterHarness):
+    """Those that are in `old` start as the released program."""
+
+    def __init__(self, folder: Path, source: Path, module: str = "cli") -> None:
+        super().__init__(folder)
+        self._source, self._module = source, module
+        self.old = set(self.names)
+
+    def spawn(self, name: str) -> None:
+        if name not in self.old:
+            super().spawn(name)
+            return
+        with self._log(name).open("ab") as log:
+            process = subprocess.Popen(
+                [sys.executable, "-P", "-m", self._module, "serve", *self._arguments(name)],
+                env=clean_environment(PYTHONPATH=str(self._source)),
+                stdout=log,
+                stderr=log,
+                preexec_fn=dying_with(os.getpid()),  # noqa: PLW1509 - it takes no lock
+            )
+        self._processes[name] = cast(Forked, process)
+
+    def swap(self, name: str) -> None:
+        """Restarts the node as the other program."""
+        assert self.terminate(name) == 0
+        self.old ^= {name}
+        self.restart(name)
+        for observer in self.names:
+            with closing(Client(self.http_address(observer))) as client:
+                see_all({observer: client})
+
+    def change(self, method: str, what: str, **body: object) -> Answer:
+        """Asks n1 about a change of members."""
+        with closing(Client(self.http_address("n1"))) as client:
+            content = json.dumps(body).encode() if body else None
+            return client.call(method, f"/v1/cluster/{what}", content, {"Content-Type": "application/json"})
+
+
+def source_of(release: str, folder: Path) -> Path:
+    """Unpack the source of that commit below the folder, or skip the test."""
+    git, source = ["git", "-C", str(REPOSITORY)], folder / "release"
+    try:
+        subprocess.run([*git, "cat-file", "-e", f"{release}^{{commit}}"], check=True)
+    except (FileNotFoundError, subprocess.CalledProcessError):
+        pytest.skip(f"git has no commit {release} here, which is the released program")
+    source.mkdir()
+    archive = subprocess.check_output([*git, "archive", release, "cli", "cluster", "kvstore", "storage"])
+    subprocess.run(["tar", "-x", "-C", str(source)], input=archive, check=True)
+    return source
+
+
+@pytest.fixture
+def cluster(tmp_path: Path) -> Iterator[MixedCluster]:
+    """Three nodes of the release."""
+    with MixedCluster(tmp_path, source_of(RELEASE, tmp_path)) as mixed:
+        yield mixed
+
+
+@pytest.mark.timeout(300)
+def test_the_release_is_upgraded_and_taken_back_until_members_change(cluster: MixedCluster) -> None:
+    before = write_every_kind(cluster)
+    # The release hands nothing over when it stops: requests may fail then, and a lock may be left to its lease.
+    load = SteadyLoad(cluster, lease_s=1.0)
+    with load.running():
+        for name in [*cluster.names, *reversed(cluster.names)]:
+            cluster.swap(name)
+            load.go_on()
+            assert read_every_kind(cluster, name) == before
+    load.assert_nothing_is_lost()
+
+    cluster.swap("n1")
+    cluster.swap("n2")
+    older_first = Cli(cluster.endpoints[::-1])
+    assert older_first("backup", str(cluster.folder / "backup")).code == older_first("trace", "old/weak").code == 0
+    touched = Cli([cluster.url("n3")])("touch", "old/weak", "--ttl", "1h")
+    assert (touched.code, "older version" in touched.err) == (2, True), "3 would say that the key has no value"
+    joining = cluster.add("n3")
+    wait_until(lambda: "members are fixed" in str(cluster.unready_because(joining)), "the new node to say why it waits")
+    cluster.kill(joining)
+    cluster.names.remove(joining)
+    staged = cluster.change("POST", "replicas", replicas=2)
+    refused = cluster.change("POST", "commit") if staged.status == 200 else staged
+    assert refused.status == 409, refused
+    assert "n3" in refused.json()["detail"]
+
+    cluster.swap("n3")
+    assert cluster.change("POST", "replicas", replicas=2).status == 200
+    assert (committed := cluster.change("POST", "commit")).status < 300, committed
+    wait_until(lambda: cluster.change("GET", "progress").json()["state"] == "done", "the change to be done")
+
+    assert cluster.terminate("n3") == 0
+    database, said_before = (cluster.data("n3") / "kvstore.db").read_bytes(), cluster.log("n3")
+    cluster.old.add("n3")
+    cluster.spawn("n3")
+    assert cluster.exit_code("n3") == 1
+    said = cluster.log("n3").removeprefix(said_before)
+    assert "schema" in said
+    assert "Traceback" not in said
+    assert (cluster.data("n3") / "kvstore.db").read_bytes() == database
+    cluster.old.clear()
+    cluster.restart("n3")
+    assert read_every_kind(cluster, "n3") == before
+    load.assert_nothing_is_lost()
+
+
+@pytest.mark.timeout(300)
+def test_old_and_new_clients_see_no_error_during_an_upgrade_to_request_ids(tmp_path: Path) -> None:
+    source = source_of(BEFORE_REQUEST_IDS, tmp_path)
+    with (
+        MixedCluster(tmp_path, source, "kvstore") as cluster,
+        default_client_load(cluster, source) as old_errors,
+        default_client_load(cluster, REPOSITORY) as new_errors,
+    ):
+        for name in cluster.names:
+            assert old_errors() == new_errors() == []
+            cluster.swap(name)
+        with closing(Client(cluster.http_address("n1"))) as client:
+            wait_until(lambda: "kv-time" in client.call("GET", "/livez").headers, "the node to offer request ids")
+        for _ in range(2):  # In the first round, the new client learns that it can use request ids.
+            assert old_errors() == new_errors() == []
+        # A write that is in doubt during a rollback may stay unknown, but the final check allows none to count twice.
+        cluster.swap("n1")
+        assert old_errors() == []
+        assert {kind for _, kind, _ in new_errors()} <= {"OutcomeUnknown"}
+
+
+@contextmanager
+def default_client_load(cluster: MixedCluster, source: Path) -> Iterator[Callable[[], list[list[str]]]]:
+    """Run default_client_load.py with the client in `source`. Yield a function that returns its errors so far."""
+    command = [sys.executable, "-P", str(Path(__file__).with_name("default_client_load.py")), *cluster.endpoints]
+    environment = clean_environment(PYTHONPATH=str(source))
+    with subprocess.Popen(command, env=environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as load:
+
+        def errors() -> list[list[str]]:
+            print(file=load.stdin, flush=True)
+            return json.loads(load.stdout.readline())
+
+        yield errors
+    assert load.returncode == 0
+
+
+def write_every_kind(cluster: MixedCluster) -> list[object]:
+    """What is there afterwards."""
+    with kvstore.connect(cluster.endpoints, timeout=TIMEOUT_S) as client:
+        client.put("old/large", bytes(range(256)) * 1_000, content_type="image/png")
+        client.put("old/weak", "v", consistency="weak", w="all")
+        client.put("old/expiring", "v", ttl=3_600)
+        client.put("old/deleted", "v")
+        client.delete("old/deleted")
+        client.vote("old/vote", "first")
+    return read_every_kind(cluster, "n1")
+
+
+def read_every_kind(cluster: MixedCluster, name: str) -> list[object]:
+    """Through that node, which takes a write that all replicas have to acknowledge, too."""
+    with kvstore.connect([cluster.url(name)], timeout=TIMEOUT_S) as client:
+        client.put(f"through/{name}", "v", w="all")
+        found = [client.get(entry.key) for entry in client.list("old/")]
+        values = [(one.key, one.value, one.version, one.content_type, one.expires_in is None) for one in found if one]
+        assert len(values) == 3
+        return [*values, client.vote("old/vote", "second").winner]

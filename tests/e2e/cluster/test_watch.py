@@ -1,0 +1,241 @@
+"""Watches as they come over the wire, and what becomes of them when nodes, links, readers and tokens fail."""
+
+from __future__ import annotations
+
+import http.server
+import json
+import queue
+import signal
+import subprocess
+import sys
+import threading
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from typing import Any
+from urllib.error import HTTPError
+from urllib.request import ProxyHandler, Request, build_opener
+
+import pytest
+
+import kvstore
+from tests.contracts.stores.test_watches import kinds
+from tests.e2e.cluster.test_membership_changes import do, wait_said
+from tests.e2e.deploy.test_other_origins import browsing
+from tests.e2e.server.test_tokens import ROOT, ask
+from tests.integration.kvstore.tools.verify.test_timeline import needs_chromium
+from tests.support import repository
+from tests.support.cli_runner import Cli
+from tests.support.cluster_harness import ClusterHarness, wait_until
+from tests.support.faulty_links import Links
+
+Events = Iterator[dict[str, Any]]
+REPORT = b"""<script>new MutationObserver(() => navigator.sendBeacon("/", JSON.stringify(
+  [...table.rows].map(row => row.cells[1].textContent)))).observe(table, {childList: true, subtree: true})</script>"""
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Links]:
+    flags = ["--allowed-hosts", "allowed.test", "--connections-max", "32", "--requests-in-flight-max", "16"]
+    with Links(tmp_path_factory.mktemp("watch"), flags=flags) as nodes:
+        yield nodes
+
+
+@pytest.fixture
+def db(cluster: Links) -> Iterator[kvstore.Client]:
+    cluster.wait_ready()
+    with kvstore.connect(cluster.url("n3"), timeout=30) as client:
+        yield client
+
+
+@contextmanager
+def watching(cluster: ClusterHarness, node: str, query: str, after: str = "", token: str = "") -> Iterator[Events]:
+    def events() -> Events:
+        for line in answer:
+            name, _, text = line.decode().strip().partition(": ")
+            if name == "id":
+                last = text
+            elif name == "data":
+                yield json.loads(text) | {"id": last}
+
+    headers = {"Last-Event-ID": after, "Authorization": f"Bearer {token}"}
+    request = Request(cluster.url(node, f"/v1/watch?prefix={query}"), headers=headers)
+    with build_opener(ProxyHandler({})).open(request, timeout=30) as answer:
+        yield events()
+
+
+def test_watchers_count_neither_as_connections_nor_as_requests(cluster: Links, db: kvstore.Client) -> None:
+    with ExitStack() as stack:
+        streams = [stack.enter_context(watching(cluster, "n3", f"many/{number}/")) for number in range(50)]
+        for number, events in enumerate(streams):
+            assert db.put(f"many/{number}/key", "").version == next(events)["version"]
+
+
+def test_a_slow_reader_is_told_and_goes_on(cluster: Links, db: kvstore.Client) -> None:
+    def is_dropped() -> bool:
+        db.put("slow/large", b"\1" * 500_000)
+        return b"kvstore_watch_resets_total 0" not in ask(cluster, "n2", "", "GET", "/metrics").body
+
+    with watching(cluster, "n2", "slow/&values=true") as events:
+        wait_until(is_dropped, "events to be dropped")
+        assert "reset" in (event["kind"] for event in events)
+        assert db.put("slow/last", "").version in (event["version"] for event in events)
+
+
+def test_another_node_tells_what_happened_while_nobody_watched(cluster: Links, db: kvstore.Client) -> None:
+    with watching(cluster, "n1", "gap/") as events:
+        db.put("gap/brief", "", ttl=0.5)
+        first = next(events)
+        cluster.kill("n1")
+    db.put("gap/new", "")
+    wait_until(lambda: db.get("gap/brief", consistency="weak") is None, "the value's end")
+    cluster.restart("n1")
+    expected = {("gap/new", "put"), ("gap/brief", "expire")} - {(first["key"], first["kind"])}
+    for node in ("n2", "n1"):
+        with watching(cluster, node, "gap/", first["id"]) as events:
+            seen = set()
+            while not expected <= seen:
+                event = next(events)
+                assert event["kind"] != "reset"
+                seen.add((event["key"], event["kind"]))
+
+
+def test_a_node_that_is_cut_off_says_so_and_the_client_moves_on(cluster: Links, db: kvstore.Client) -> None:
+    with kvstore.connect(cluster.endpoints) as client, client.watch("cut/") as watch:
+        with watching(cluster, "n1", "cut/") as events:
+            cluster.cut(["n1"], ["n2", "n3"])
+            ask(cluster, "n1", "", "PUT", "/v1/kv/cut/alone?consistency=eventual")
+            db.put("cut/others", "")
+            assert list(events) == []
+        with pytest.raises(HTTPError, match="503") as refusal, watching(cluster, "n1", "cut/&timeout=10ms"):
+            pass
+        refusal.value.close()
+        assert kinds(watch) == {("put", "cut/others")}
+        cluster.heal()
+        assert kinds(watch) == {("put", "cut/alone")}
+
+
+def test_the_command_shows_events_or_runs_another_for_each(cluster: Links, db: kvstore.Client) -> None:
+    cli, script = Cli(cluster.endpoints), 'echo "$KVSTORE_EVENT_KIND $KVSTORE_EVENT_KEY $(cat)"; exit 1'
+    with (
+        cli.started("watch", "cli/", "--values") as shows,
+        cli.started("watch", "cli/", "--", "sh", "-c", script) as runs,
+    ):
+        try:
+            wait_said(shows, b"watching")
+            wait_said(runs, b"watching")
+            for value in ("one", "two"):
+                db.put("cli/a b", value)
+                assert json.loads(shows.stdout.readline())["value"] == value
+                assert runs.stdout.readline().decode() == f"put cli/a b {value}\n"
+        finally:
+            shows.terminate()
+            runs.terminate()
+    assert cli("watch", "cli/", "--", "no-such-program").code == 2
+    with cli.started("watch", "--", "sh") as mistaken:
+        try:
+            wait_said(mistaken, b"taken as the prefix")
+        finally:
+            mistaken.terminate()
+
+
+@needs_chromium
+def test_the_page_shows_a_prefix_live(cluster: Links, db: kvstore.Client, tmp_path: Path) -> None:
+    page, shown = (repository.ROOT / "examples/live.html").read_bytes(), queue.Queue()
+
+    class Handler(http.server.BaseHTTPRequestHandler):
+        def do_GET(self) -> None:
+            self.wfile.write(b"HTTP/1.0 200 OK\r\nContent-Type: text/html\r\n\r\n" + page + REPORT)
+
+        def do_POST(self) -> None:
+            shown.put(json.loads(self.rfile.read(int(self.headers["Content-Length"]))))
+
+    db.put("page/1", "before")
+    tables = iter(lambda: shown.get(timeout=60), None)
+    with http.server.ThreadingHTTPServer(("127.0.0.1", 0), Handler) as site, ExitStack() as stack:
+        threading.Thread(target=site.serve_forever, args=(0.02,), daemon=True).start()
+        stack.callback(site.shutdown)
+        with browsing(f"http://allowed.test:{site.server_port}/?prefix=page/&nodes={cluster.url('n2')}", tmp_path):
+            assert ["before"] in tables
+            db.txn([kvstore.Delete("page/1"), kvstore.Put("page/2", "<b>é</b>")])
+            assert ["<b>é</b>"] in tables
+
+
+def test_an_event_source_is_told_to_retry_while_its_node_has_no_quorum(cluster: Links, db: kvstore.Client) -> None:
+    def opened(query: str, **headers: str) -> Any:
+        headers |= {"Accept": "text/event-stream", "Cache-Control": "no-cache", "Origin": "http://allowed.test"}
+        request = Request(cluster.url("n1", f"/v1/watch?prefix=source/&{query}"), headers=headers)
+        return build_opener(ProxyHandler({})).open(request, timeout=30)
+
+    cluster.cut(["n1"], ["n2", "n3"])
+    try:
+        with opened("timeout=10ms") as first, opened("timeout=10ms", **{"Last-Event-ID": "1-1.0-1-1"}) as resumed:
+            assert first.headers["Access-Control-Allow-Origin"] == "http://allowed.test"
+            assert first.headers.get_content_type() == "text/event-stream"
+            assert first.read().endswith(b"\nretry: 2000\nid: 0\n\n")
+            assert resumed.read().endswith(b"\nretry: 2000\n\n"), "the browser keeps its id"
+    finally:
+        cluster.heal()
+    cluster.wait_ready()
+    with opened("heartbeat=true", **{"Last-Event-ID": "0"}) as stream:
+        assert b"event: reset\n" in stream
+        assert b"event: alive\n" in stream
+
+
+@pytest.mark.parametrize(
+    ("number", "script"),
+    [(signal.SIGTERM, "sleep 600 & echo started; wait"), (signal.SIGKILL, "echo started; exec sleep 600")],
+)
+def test_the_command_ends_with_its_watch(cluster: Links, db: kvstore.Client, number: int, script: str) -> None:
+    db.put("ending/key", "")
+    with Cli(cluster.endpoints).started("watch", "ending/", "--initial", "--", "sh", "-c", script) as watch:
+        assert watch.stdout.readline() == b"started\n"
+        watch.send_signal(number)
+        watch.communicate(timeout=30)  # the pipes stay open for as long as any of the processes runs
+    assert watch.returncode in (128 + number, -number)
+
+
+def test_a_stream_goes_on_where_its_node_stays_and_ends_where_it_leaves(tmp_path: Path) -> None:
+    with (
+        ClusterHarness(tmp_path) as nodes,
+        kvstore.connect(nodes.url("n1"), timeout=30) as db,
+        watching(nodes, "n1", "") as staying,
+        watching(nodes, "n3", "") as leaving,
+    ):
+        epoch = do(Cli(nodes.endpoints), "leave n2", "leave n3", "commit")["epoch"]
+        db.put("after", "")
+        event = next(staying)
+        assert (event["key"], event["id"].partition("-")[0]) == ("after", f"{epoch:x}"), "it needs nobody who has left"
+        assert list(leaving) == []
+
+
+def test_tokens_restarts_and_a_new_member(tmp_path: Path) -> None:
+    (tmp_path / "root").write_text(ROOT)
+    with (
+        ClusterHarness(tmp_path, 1, flags=["--root-token-file", str(tmp_path / "root")]) as alone,
+        kvstore.connect(alone.endpoints, token=ROOT, timeout=30) as db,
+    ):
+        token = ask(alone, "n1", ROOT, "POST", "/v1/tokens", name="shop", allow=["read:app"]).json()["token"]
+        with watching(alone, "n1", "", token=token) as events:
+            db.put("apple", "")
+            db.put("app/1", "")
+            assert next(events)["key"] == "app/1"
+            ask(alone, "n1", ROOT, "DELETE", "/v1/tokens/shop")
+            assert list(events) == []
+
+        with db.watch("") as watch:
+            assert alone.terminate("n1") == 0
+            alone.restart("n1")
+            db.delete("apple")
+            assert (kinds(watch), watch.resets) == ({("delete", "apple")}, 1)
+
+            alone.add()
+            do(Cli([alone.url("n1")], {"KVSTORE_TOKEN": ROOT}), "join n2", "commit")
+            db.put("app/2", "")
+            assert kinds(watch) == {("put", "app/2")}
+
+
+def test_a_watch_that_nobody_closes_ends_quietly_with_its_program(cluster: Links) -> None:
+    program = "import gc, kvstore, sys; db = kvstore.connect(sys.argv[1]); db.watch('x/').next(0.01); gc.collect()"
+    ended = subprocess.run([sys.executable, "-c", program, cluster.url("n1")], capture_output=True, check=True)
+    assert ended.stderr == b""

@@ -1,0 +1,82 @@
+"""A page from elsewhere, in a real browser, can't write to a node on the same machine that asks for no token."""
+
+from __future__ import annotations
+
+import http.server
+import json
+import os
+import re
+import signal
+import subprocess
+import threading
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from pathlib import Path
+
+import pytest
+
+from tests.integration.kvstore.tools.verify.test_timeline import CHROMIUM, needs_chromium
+from tests.support.cluster_harness import ClusterHarness, wait_until
+from tests.support.http_client import Client
+
+PAGE = Path(__file__).with_name("elsewhere.html")
+WAYS = ("form", "beacon", "no-cors", "no-referrer", "preflight", "mapped", "rebound")
+FLAGS = (
+    *("--headless", "--disable-gpu", "--no-first-run", "--no-proxy-server", "--disable-background-networking"),
+    "--host-resolver-rules=MAP *.test 127.0.0.1, MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
+    *(["--no-sandbox"] if os.geteuid() == 0 else []),
+)
+
+
+@contextmanager
+def site(node: str) -> Iterator[int]:
+    """The port of the page. What is posted there goes to the node as it is, as when a name is bound to it anew."""
+
+    class Handler(http.server.BaseHTTPRequestHandler):
+        def do_GET(self) -> None:
+            self.wfile.write(b"HTTP/1.0 200 OK\r\nContent-Type: text/html\r\n\r\n" + PAGE.read_bytes())
+
+        def do_POST(self) -> None:
+            body = self.rfile.read(int(self.headers["Content-Length"]))
+            with closing(Client(node)) as client:
+                self.send_response(client.call("POST", self.path, body, dict(self.headers)).status)
+            self.end_headers()
+
+    with http.server.ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
+        threading.Thread(target=server.serve_forever, args=(0.02,), daemon=True).start()
+        try:
+            yield server.server_port
+        finally:
+            server.shutdown()
+
+
+@contextmanager
+def browsing(url: str, profile: Path) -> Iterator[None]:
+    with subprocess.Popen([str(CHROMIUM), *FLAGS, f"--user-data-dir={profile}", url], process_group=0) as browser:
+        try:
+            yield
+        finally:
+            os.killpg(browser.pid, signal.SIGKILL)
+
+
+@needs_chromium
+@pytest.mark.cluster
+def test_only_pages_of_an_allowed_host_can_write(tmp_path: Path) -> None:
+    refused = {f"{host}-{way}" for host in ("elsewhere.test", "127.0.0.1") for way in WAYS}
+    refused.remove("127.0.0.1-rebound")  # an address can't be bound anew
+    expected = dict.fromkeys(refused, 403) | {"allowed.test-rebound": 201}
+    flags = ["--allowed-hosts", "allowed.test", "--log-level", "debug"]
+
+    def answered() -> dict[str, int]:
+        events = map(json.loads, re.findall(r".*/v1/locks/.*\n", cluster.log("n1")))
+        return {event["path"].removeprefix("/v1/locks/"): event["status"] for event in events}
+
+    with ClusterHarness(tmp_path, 1, replicas=1, flags=flags) as cluster:
+        node = cluster.http_address("n1")
+        with site(node) as port, browsing(f"http://elsewhere.test:{port}/?{node.split(':')[1]}", tmp_path / "profile"):
+            wait_until(lambda: answered().keys() >= expected.keys(), "each attempt to reach the node")
+
+        assert {name: answered()[name] for name in expected} == expected
+        with closing(Client(node)) as client:
+            held = [name for name in expected if client.call("GET", f"/v1/locks/{name}").json().get("holders")]
+        assert held == ["allowed.test-rebound"]

@@ -1,0 +1,207 @@
+"""Every command of docs/production.md, in a clone of what is committed; only addresses, ports and names are our own.
+
+`make production-test` names this file; `make test` does not find it, since it installs everything and takes minutes.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import secrets
+from collections.abc import Iterator
+from contextlib import ExitStack, closing
+from pathlib import Path
+
+import pytest
+
+from tests.e2e.deploy.page import ADDRESSES, APPLICATION, BLOCKS, FIRST_STEPS, ON_MACHINES, RESTORE, Shell
+from tests.e2e.docker.compose import GENERATIONS, NODES, Compose, answers, prometheus_image, run
+from tests.support.cluster_harness import clean_environment, wait_until
+from tests.support.deployment_files import DEPLOY
+
+MACHINE = "kvstore-test-machine:test"
+FOR_SYSTEMD = ("--cgroupns=private", "--cap-add=SYS_ADMIN", "--security-opt=apparmor=unconfined", "--tmpfs=/run")
+"""It confines its services by mounts."""
+HEALTHY = "until kvstore health; do sleep 1; done"
+LATER = BLOCKS["Monitoring"][-1]
+"""What the page has typed after half a minute."""
+pytestmark = [
+    pytest.mark.timeout(900),
+    pytest.mark.skipif(not answers("docker", "info"), reason="no Docker engine answers `docker info`"),
+]
+
+
+@pytest.fixture(scope="module")
+def clone(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    folder = tmp_path_factory.mktemp("clone")
+    run(["git", "clone", "--quiet", ".", str(folder)])
+    return folder
+
+
+@pytest.fixture(scope="module")
+def machines() -> Iterator[dict[str, str]]:
+    """The containers of three machines and the user's own, by address, on a network of their own."""
+    run(["docker", "build", "-t", MACHINE, "tests/docker/machine"])
+    network, found = f"kvstore-test-machines-{os.getpid()}", {}
+    with ExitStack() as stack:
+        run(["docker", "network", "create", network])
+        stack.callback(run, ["docker", "network", "rm", network])
+        for _ in range(4):
+            container = run(["docker", "run", "-d", "--network", network, *FOR_SYSTEMD, MACHINE]).strip()
+            stack.callback(run, ["docker", "rm", "--force", container])
+            found[run(["docker", "exec", container, "hostname", "-i"]).strip()] = container
+        yield found
+
+
+@pytest.fixture(scope="module")
+def shell(machines: dict[str, str], clone: Path) -> Iterator[Shell]:
+    """That of a user who has followed the page."""
+    *hosts, desk = machines
+    user = ["docker", "exec", "-i", "--user=admin", "--workdir=/home/admin"]
+    run(["docker", "cp", str(clone), f"{machines[desk]}:/home/admin/clone"])
+    own = dict(zip(ADDRESSES, hosts, strict=True))
+    with closing(Shell(own, clean_environment(), through=[*user, machines[desk]])) as shell:
+        shell("until systemctl is-active multi-user.target; do sleep 1; done")  # booting empties /tmp
+        shell("sudo apt-get update -qq; sudo apt-get install -qq --no-install-recommends git python3-venv >/dev/null")
+        shell("sudo chown -R admin clone; cd clone")
+        key = shell("ssh-keygen -q -t ed25519 -N '' -f ~/.ssh/id_ed25519; cat ~/.ssh/id_ed25519.pub")
+        for host in hosts:
+            run([*user, machines[host], "sh", "-c", f"mkdir .ssh; echo {key} > .ssh/authorized_keys"])
+            shell(f"until ssh -o StrictHostKeyChecking=accept-new {host} true; do sleep 1; done")
+        for block in (block for step in (*FIRST_STEPS, *ON_MACHINES) for block in BLOCKS[step]):
+            if block != LATER:
+                shell(block)
+        yield shell
+
+
+def on_all(shell: Shell, command: str) -> str:
+    return shell(f"for host in $N1 $N2 $N3; do ssh $host sudo {command}; done")
+
+
+def check_closed_and_backed_up(shell: Shell) -> None:
+    assert shell.exit_code("env -u KVSTORE_TOKEN_FILE kvstore get app/greeting") == 7
+    for token, command in (("app", "put other 1"), ("backup", "put app/x 1"), ("prometheus", "get app/greeting")):
+        assert shell.exit_code(f"kvstore --token-file $KEYS/{token}.token {command}") == 7
+    shell("kvstore delete app/greeting")
+    assert shell.follow(RESTORE).endswith("hello")
+
+
+def check_watched(shell: Shell, query: str) -> None:
+    wait_until(lambda: shell(f"{query.strip()} || true").count("=> 1") == 3, "Prometheus to reach all", interval_s=2)
+
+
+def test_the_cluster_is_closed_watched_and_backed_up(shell: Shell) -> None:
+    check_closed_and_backed_up(shell)
+    check_watched(shell, LATER)
+    assert "03:00:00" in shell("ssh $N3 systemctl list-timers kvstore-backup.timer")
+
+
+def test_no_secret_is_shown_or_logged(shell: Shell) -> None:
+    """sudo logs each command line."""
+    shown = shell.shown + on_all(shell, "journalctl")
+
+    assert not [token for token in shell("cat $KEYS/*.token").split() if token in shown]
+    assert "PRIVATE KEY" not in shown
+
+
+def test_the_services_are_confined(shell: Shell) -> None:
+    assert shell("ssh $N3 sudo systemd-analyze verify kvstore.service kvstore-backup.timer") == ""
+    for service in ("kvstore", "kvstore-backup"):
+        shell(f"ssh $N3 sudo systemd-analyze security --threshold=20 {service} | tail -1")
+    process = "/proc/" + shell("ssh $N3 systemctl show --value -p MainPID kvstore")
+    assert "CapBnd:\t0000000000000000" in shell(f"ssh $N3 cat {process}/status")
+    assert " / / ro," in shell(f"ssh $N3 cat {process}/mountinfo")
+    for folder in ("/etc/kvstore/", "/var/lib/kvstore/", "/var/lib/kvstore-backup/"):
+        assert shell.exit_code(f"ssh $N3 ls {folder}") == 2
+
+
+def test_new_certificates_are_served(shell: Shell) -> None:
+    served = "openssl s_client -connect $N2:7001 2>/dev/null | openssl x509"
+
+    wait_until(lambda: shell(served) in shell("cat $KEYS/n2.pem"), "n2 to show its new certificate")
+
+
+@pytest.mark.parametrize(
+    ("proxy", "file"), [("nginx", "/etc/nginx/conf.d/kvstore.conf"), ("haproxy", "/etc/haproxy/haproxy.cfg")]
+)
+def test_the_samples_for_proxies_work_where_they_say(shell: Shell, proxy: str, file: str) -> None:
+    (sample,) = DEPLOY.glob(f"proxies/{proxy}.*")
+    shell(f"sudo apt-get install -qq --no-install-recommends curl {proxy} >/dev/null")
+    shell("kvstore certs --out $KEYS proxy; cp $KEYS/proxy-key.pem $KEYS/proxy.pem.key")
+    shell(f"sudo install -D -m 600 -t /etc/{proxy}/kvstore $KEYS/ca.pem $KEYS/proxy*")
+    shell(f"sudo tee {file} >/dev/null <<'END'\n{sample.read_text('utf-8')}END\nsudo systemctl restart {proxy}")
+    curl = "sed 's/^/Authorization: Bearer /' $KEYS/app.token | curl -fsS -H @- --cacert $KEYS/ca.pem"
+
+    answered = shell(curl + " https://localhost/v1/cluster" * 6)
+    shell(f"sudo systemctl stop {proxy}")
+
+    assert set(re.findall(r'"node": ?"(\w+)"', answered)) == set(NODES)
+
+
+def test_nodes_come_back_after_a_crash_and_a_power_cut(shell: Shell, machines: dict[str, str]) -> None:
+    shell("ssh $N1 sudo systemctl kill --signal=KILL kvstore")
+    run(["docker", "restart", "-t", "0", machines[shell("echo $N2")]])
+    shell(HEALTHY)
+
+    assert shell("kvstore get app/greeting") == "hello"
+
+
+def test_a_backup_fills_a_new_cluster(shell: Shell) -> None:
+    for command in ("systemctl stop kvstore", "rm -r /var/lib/kvstore", "systemctl start kvstore"):
+        on_all(shell, command)
+    shell(HEALTHY)
+
+    assert shell.follow(RESTORE).endswith("hello")
+    assert shell("kvstore --token-file $KEYS/app.token get app/greeting") == "hello"
+
+
+def overheard(shell: Shell) -> set[str]:
+    """What shows in the packets at the nodes' ports, while marked keys are written and read through each."""
+    mark = secrets.token_hex(8)
+    marks = {"key": f"key-{mark}", "value": f"value-{mark}", "token": shell("cat $KEYS/root.token")}
+    on_all(shell, f"systemd-run -u {mark} tcpdump -i eth0 --immediate-mode -U -w /tmp/{mark} port 7101 or port 7001")
+    wait_until(lambda: on_all(shell, f"journalctl -u {mark}").count("listening on") == 3, "tcpdump to listen")
+    for endpoint in shell("echo $KVSTORE_ENDPOINTS").split(","):
+        for level in ("strong", "weak"):
+            shell(f"kvstore --endpoints {endpoint} put {marks['key']} {marks['value']} --consistency {level} -w all")
+        shell(f"kvstore --endpoints {endpoint} get {marks['key']}")
+    on_all(shell, f"systemctl stop {mark}")
+    on_all(shell, f"cat /tmp/{mark} >> ~/{mark}")
+    assert int(shell(f"wc -c < ~/{mark}")) > 10_000
+    return {what for what, text in marks.items() if shell.exit_code(f"grep -F {text} ~/{mark}") == 0}
+
+
+def test_packets_show_keys_and_values_only_without_tls(shell: Shell) -> None:
+    """The last on these machines: it takes TLS between the nodes away."""
+    assert overheard(shell) == set()
+
+    on_all(shell, "sed -i s,PEER_TLS_CA=.*,CLUSTER_SECRET_FILE=/etc/kvstore/root.token, /etc/kvstore/node.env")
+    on_all(shell, "systemctl restart kvstore")
+    shell(HEALTHY)
+
+    assert overheard(shell) == {"key", "value"}
+
+
+@pytest.mark.parametrize("generation", GENERATIONS)
+def test_the_same_with_compose(generation: str, clone: Path, tmp_path: Path) -> None:
+    if not answers(*GENERATIONS[generation], "version"):
+        pytest.skip(f"`{generation}` is not installed")
+    variables = {"KEYS": str(tmp_path / "keys"), "PROMETHEUS_IMAGE": prometheus_image()}
+    compose = Compose([*GENERATIONS[generation], "-f", "deploy/compose/docker-compose.yml"], variables=variables)
+    own = {"docker compose": generation, "kvstore-production": compose.project, "~/kvstore-keys": variables["KEYS"]}
+    own |= {f":700{number}": ":" + compose.variables[f"N{number}_PORT"] for number in (1, 2, 3)}
+    start, back_up = BLOCKS["Compose"]
+    with ExitStack() as stack:
+        stack.callback(compose.ports.release)
+        stack.callback(compose.down)
+        shell = Shell(own, clean_environment(certificates=True, **compose.variables), clone)
+        stack.callback(shell.close)
+
+        shell.follow(*FIRST_STEPS)
+        shell(start)
+        shell.follow(APPLICATION)
+        shell(back_up)
+
+        check_closed_and_backed_up(shell)
+        check_watched(shell, "docker compose exec -T prometheus promtool query instant http://127.0.0.1:9090 up")
+        compose.wait_healthy(*NODES, "backup")

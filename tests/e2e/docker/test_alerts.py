@@ -1,0 +1,99 @@
+"""Each alert fires for its trouble, and none on a cluster that is well, as Prometheus itself evaluates them."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.support.deployment_files import DEPLOY, alerts, yaml_of
+
+MINUTES = 390
+"""Longer than any rule waits."""
+TROUBLES = {
+    # series: (its first value and its step a minute while all is well, the same in trouble, what fires then)
+    "up{}": ("1+0", "0+0", "NodeDown"),
+    "kvstore_ready{}": ("1+0", "0+0", "NodeNotReady NoNodeReady"),
+    'kvstore_peer_up{peer="n2"}': ("1+0", "0+0", "PeerUnheard"),
+    'kvstore_requests_total{level="strong",status="200"}': ("0+1000", "0+1", "RequestsFail"),
+    'kvstore_requests_total{level="strong",status="504"}': ("0+1", "0+50", "RequestsFail"),
+    'kvstore_requests_total{status="503"}': ("0+0", "0+60", ""),  # of /readyz
+    'kvstore_lock_requests_total{outcome="quorum-unavailable"}': ("3+0", "0+1", "LocksFail"),
+    'kvstore_request_seconds_bucket{level="weak",le="0.5"}': ("0+999", "0+900", "RequestsSlow"),
+    'kvstore_request_seconds_bucket{level="weak",le="1.0"}': ("0+1000", None, ""),
+    'kvstore_request_seconds_bucket{level="weak",le="+Inf"}': ("0+1000", None, ""),
+    "kvstore_requests_refused_total{}": ("0+1", "0+600", "Overloaded"),
+    "kvstore_commit_seconds_sum{}": ("0+1", "0+30", "DiskSlow"),
+    "kvstore_commit_seconds_count{}": ("0+100", None, ""),
+    "kvstore_commits_total{}": ("0+100", "9+0", "WritesStuck"),
+    "kvstore_commits_backlog_rows{}": ("5+0", None, ""),
+    'kvstore_peer_round_trip_seconds{peer="n2"}': ("0.002+0", "0.2+0", "LinkSlow"),
+    "kvstore_stalled_seconds_total{}": ("0+1", "0+30", "ProcessStarved"),
+    "kvstore_disk_full{}": ("0+0", "1+0", "DiskFills"),
+    "kvstore_disk_free_bytes{}": ("5e10-1e6", "5e10-1e8", "DiskFillsSoon"),
+    "kvstore_clock_refused{}": ("0+0", "1+0", "ClockIsOff"),
+    "kvstore_quarantined_records{}": ("1 1 0+0", "1+0", "DataMissing"),
+    "kvstore_partitions_differing{}": ("1 1 0+0", "1+0", "ReplicasDiffer"),
+    "kvstore_hints_sole{}": ("1 1 0+0", "1+0", "SoleCopies"),
+    "kvstore_partitions_moving{}": ("9 9 0+0", "9+0", "ChangeLasts"),
+    "kvstore_audit_lines_lost_total{}": ("0+0", "0+1", "AuditLinesLost"),
+    "kvstore_tls_certificate_expiry_timestamp_seconds{}": ("1e7+0", "1e6+0", "CertificateExpires"),
+}
+BACKUPS = {
+    # what a node says hour by hour: what fires
+    "1+0x23 86400+0x23": "",  # daily
+    "1+0x23 86400 0+0x22": "",  # and restarted
+    "1+0x47": "BackupIsOld",
+    "1 0+0x46": "BackupIsOld",
+    "0+0x47": "BackupIsOld",  # never
+    "_x30 0+0x17": "",  # a new cluster
+}
+
+
+def case(series: dict[str, str], fired: str, interval: str = "1m", end: str = f"{MINUTES}m") -> dict[str, Any]:
+    """For promtool: with these values, these alerts fire at some time, and no others."""
+    given = [{"series": name.replace("{", '{job="kvstore",instance="n1",'), "values": series[name]} for name in series]
+    question = {
+        "expr": f'max by (alertname) (max_over_time(ALERTS{{alertstate="firing"}}[{end}]))',
+        "eval_time": end,
+        "exp_samples": [{"labels": f'{{alertname="Kvstore{name}"}}', "value": 1} for name in fired.split()],
+    }
+    return {"interval": interval, "input_series": given, "promql_expr_test": [question]}
+
+
+def cases() -> Iterator[dict[str, Any]]:
+    well = {name: f"{values}x{MINUTES}" for name, (values, _, _) in TROUBLES.items()}
+    yield case(well, "")
+    for name, (_, ill, fired) in TROUBLES.items():
+        if ill:
+            yield case(well | {name: f"{ill}x{MINUTES}"}, fired)
+    for values, fired in BACKUPS.items():
+        yield case({"kvstore_backup_last_timestamp_seconds{}": values}, fired, "1h", "47h")
+
+
+@pytest.mark.skipif(shutil.which("promtool") is None, reason="promtool is not installed")
+def test_alerts_fire_for_their_trouble_and_for_nothing_else(tmp_path: Path) -> None:
+    file, rules = tmp_path / "cases.yml", str(DEPLOY / "prometheus/alerts.yml")
+    file.write_text(json.dumps({"rule_files": [rules], "evaluation_interval": "30m", "tests": list(cases())}))
+
+    ended = subprocess.run(["promtool", "test", "rules", str(file)], capture_output=True, text=True, check=False)
+
+    assert ended.returncode == 0, ended.stdout + ended.stderr
+
+
+def test_every_alert_is_tried_and_says_what_it_means_and_what_to_do() -> None:
+    tried = {f"Kvstore{name}" for _, _, names in TROUBLES.values() for name in names.split()}
+
+    assert {rule["alert"] for rule in alerts()} == tried | {"KvstoreBackupIsOld"}
+    assert {rule["labels"]["severity"] for rule in alerts()} == {"warning", "critical"}
+    assert all(rule["annotations"].keys() == {"summary", "description", "action"} for rule in alerts())
+
+
+@pytest.mark.parametrize("name", ["prometheus", "production"])
+def test_both_configurations_load_them(name: str) -> None:
+    assert yaml_of(f"deploy/prometheus/{name}.yml")["rule_files"] == ["alerts.yml"]

@@ -1,0 +1,34 @@
+"""`make bench-cases` in short, on real nodes: each kind of request is understood."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from loadtests.bench.cases import CASES
+from tests.e2e.loadtests.locust_process import ROOT
+from tests.support.cluster_harness import clean_environment
+
+GROUPS = ("levels", "locks")
+
+
+@pytest.mark.cluster
+def test_each_case_is_measured_and_nothing_fails(tmp_path: Path) -> None:
+    file = tmp_path / "figures.json"
+    options = ("--quick", "--seconds", "0.5", "--beside", "none", "--json", str(file))
+    done = subprocess.run(
+        [sys.executable, "-m", "loadtests.bench", *GROUPS, *options],
+        cwd=ROOT, env=clean_environment(), capture_output=True, text=True, timeout=150, check=False,
+    )  # fmt: skip
+
+    assert done.returncode == 0, done.stderr
+    figures = json.loads(file.read_text())
+    assert list(figures) == [case.name for case in CASES if case.group in GROUPS]
+    for name, by_side in figures.items():
+        assert name in done.stdout
+        assert by_side["kvstore"]["per_s"] > 0, name
+        assert by_side["kvstore"]["failed"] == 0, name

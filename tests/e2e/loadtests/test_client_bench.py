@@ -1,0 +1,37 @@
+"""Very short runs of the client and CLI benchmarks on real nodes: each prints a complete table."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+
+import pytest
+
+from tests.e2e.loadtests.locust_process import ROOT
+from tests.support.cluster_harness import clean_environment
+
+pytestmark = pytest.mark.cluster
+
+
+def run(command: str, **variables: str) -> tuple[str, list[list[str]]]:
+    """Return the caption and the table's rows without the headings."""
+    done = subprocess.run(
+        [sys.executable, "-m", *command.split()],
+        cwd=ROOT, env=clean_environment(**variables), capture_output=True, text=True, timeout=150, check=False,
+    )  # fmt: skip
+    assert done.returncode == 0, done.stderr
+    caption, _, _, _, *lines = done.stdout.strip().splitlines()
+    return caption, [[cell.strip() for cell in line.strip("|").split("|")] for line in lines]
+
+
+def test_without_etcd_all_calls_are_measured_on_kvstore_alone() -> None:
+    caption, rows = run("loadtests.bench.client calls --rounds 1 --seconds 0.01 --keys 200", PATH="")
+    assert "etcd is not installed" in caption
+    assert [callers for _, callers, _ in rows] == ["1", "64"] * 5
+    assert all(float(rate.replace(",", "")) > 0 for _, _, rate in rows)
+
+
+def test_processor_time_is_measured_for_both_clients() -> None:
+    _, rows = run("loadtests.bench.client cpu --rounds 1 --gets 20")
+    assert [name for name, _, _ in rows] == ["bare aiohttp request", "`await client.get(key)`", "`client.get(key)`"]
+    assert all(float(ratio) > 0 for _, _, ratio in rows)

@@ -1,0 +1,198 @@
+"""The console in real Chromium, against nodes with tokens that repair nothing by themselves."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterator
+from contextlib import closing
+from http.client import HTTPConnection
+from pathlib import Path
+from typing import Any
+from urllib.parse import urlencode
+
+import pytest
+from playwright.sync_api import Browser, Locator, Page, expect, sync_playwright
+
+from tests.integration.kvstore.tools.verify.test_timeline import CHROMIUM, needs_chromium
+from tests.support.cluster_harness import ClusterHarness, wait_until
+from tests.support.faulty_links import Links
+from tests.support.http_client import Answer, Client, kv_path, until_ok
+from tests.support.retrying import until_it_passes
+
+pytestmark = needs_chromium
+expect.set_options(timeout=40_000)
+
+ROOT = "the-root-token-of-these-tests"
+AS_ROOT = {"Authorization": f"Bearer {ROOT}", "Content-Type": "application/json"}
+MARKUP = '<img src=x onerror="alert(1)">'
+ODD_KEY = f"app/../{MARKUP}?#%+&" + "long" * 30
+VALUES = {ODD_KEY: MARKUP.encode(), "app/binary": b"\xff\x00\x01", "app/large": "€".encode() * 300_000, "secret": b"s"}
+
+
+def ask(cluster: ClusterHarness, method: str, path: str, body: Any = None) -> Answer:
+    with closing(Client(cluster.http_address("n1"))) as client:
+        return client.call(method, path, json.dumps(body).encode() if isinstance(body, dict) else body, AS_ROOT)
+
+
+def put(cluster: Links, key: str, value: bytes, w: str = "all") -> None:
+    until_ok(lambda: ask(cluster, "PUT", kv_path(key, w=w), value))
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Links]:
+    folder = tmp_path_factory.mktemp("console")
+    (folder / "root").write_text(ROOT)
+    with Links(folder, flags=["--root-token-file", str(folder / "root"), "--anti-entropy-interval-s", "3600"]) as nodes:
+        for key, value in VALUES.items():
+            put(nodes, key, value)
+        yield nodes
+
+
+@pytest.fixture(scope="module")
+def browser() -> Iterator[Browser]:
+    with sync_playwright() as playwright:
+        yield playwright.chromium.launch(executable_path=CHROMIUM, args=["--no-proxy-server", "--disable-gpu"])
+
+
+@pytest.fixture
+def page(browser: Browser, cluster: Links) -> Iterator[Page]:
+    """As wide as a phone. No script may fail, break the policy, or ask anybody but its node."""
+    faults: list[object] = []
+    with browser.new_context(viewport={"width": 360, "height": 740}, base_url=cluster.url("n1")) as context:
+        page = context.new_page()
+        page.on("pageerror", lambda error: faults.append(error.message))
+        page.on("console", lambda said: "Failed to load" in said.text or said.type != "error" or faults.append(said))
+        page.on("request", lambda asked: asked.url.startswith(cluster.url("n1", "/")) or faults.append(asked.url))
+        page.goto("/ui")
+        yield page
+    assert faults == []
+
+
+def sign_in(page: Page, token: str = ROOT) -> None:
+    expect(page.get_by_label("Token")).to_be_focused()
+    page.keyboard.insert_text(token)
+    page.keyboard.press("Enter")
+
+
+def card(page: Page, title: str) -> Locator:
+    return page.locator("section").filter(has=page.get_by_role("heading", name=title))
+
+
+def follow(page: Page, name: str) -> None:
+    """Leaves a page, which has to fit the phone, by keyboard."""
+    assert page.evaluate("document.documentElement.scrollWidth <= innerWidth")
+    page.get_by_role("link", name=name, exact=True).press("Enter")
+
+
+def test_a_limited_token_sees_its_own_keys_as_text_until_it_is_revoked(page: Page, cluster: Links) -> None:
+    token = ask(cluster, "POST", "/v1/tokens", {"name": "app", "allow": ["read:app/"]}).json()["token"]
+    with page.expect_response(re.compile("whoami")) as refusal:
+        sign_in(page, "wrong")
+    assert "Basic" not in refusal.value.all_headers()["www-authenticate"]
+    expect(page.get_by_role("alert")).to_contain_text("wrong, revoked or expired")
+    sign_in(page, token)
+    expect(card(page, "Locks: not allowed")).to_be_visible()
+    assert token not in page.url + json.dumps(page.context.storage_state())
+
+    for key, shown in {ODD_KEY: MARKUP, "app/binary": "ff 00 01", "app/large": "€The first 64 KiB of 879 KiB"}.items():
+        follow(page, "Keys")
+        expect(page.locator("td a")).to_have_text([ODD_KEY, "app/binary", "app/large"])
+        follow(page, key)
+        expect(card(page, "has a value")).to_contain_text([shown] * 3)
+
+    follow(page, "Keys")
+    page.get_by_label("Keys that begin with").fill("app/b")
+    page.keyboard.press("Enter")
+    expect(page.locator("td a")).to_have_text(["app/binary"])
+    expect(page.get_by_label("Keys that begin with")).to_be_focused()
+
+    wait_until(lambda: ask(cluster, "DELETE", "/v1/tokens/app").status < 500, "the token to be revoked")
+    follow(page, "Keys")
+    expect(page.get_by_label("Token")).to_be_visible()
+
+
+def test_replicas_are_compared_page_by_page_without_what_is_deleted(cluster: Links) -> None:
+    until_ok(lambda: ask(cluster, "DELETE", kv_path("app/gone", w="all")))
+
+    def go_through() -> None:
+        found, after = [], ""
+        while after is not None:
+            told = ask(
+                cluster, "GET", "/v1/replicas?" + urlencode({"prefix": "app/", "limit": 1, "after": after})
+            ).json()
+            found += [(one["key"], one["agreement"]) for one in told["keys"]]
+            after = told.get("next")
+        assert found == [(ODD_KEY, "same"), ("app/binary", "same"), ("app/large", "same")]
+
+    until_it_passes(go_through)
+
+
+def test_the_first_page_leads_to_the_slow_node_the_stuck_lock_and_the_odd_key(page: Page, cluster: Links) -> None:
+    put(cluster, "price", b"old")
+    cluster.cut(["n3"], ["n1", "n2"])
+    put(cluster, "price", b"new", w="quorum")
+    cluster.heal()
+    put(cluster, "healed", b"")
+    wish, answers = {"owner": MARKUP, "ttl": "10m"}, []
+
+    def is_granted() -> bool:
+        answers.append(ask(cluster, "POST", "/v1/locks/nightly", wish))
+        return answers[-1].status == 201
+
+    wait_until(is_granted, "the lock")
+    token = answers[-1].json()["token"]
+    cluster.change([("n1", "n2"), ("n2", "n1"), ("n2", "n3"), ("n3", "n2")], delay_s=0.06)
+    with closing(HTTPConnection(cluster.http_address("n1"))) as waiter:
+        waiter.request("POST", "/v1/locks/nightly", json.dumps({"owner": "worker-8", "wait": "10m"}), AS_ROOT)
+        sign_in(page)
+        follow(page, "price")
+        expect(card(page, "n3 has a value behind").locator("pre")).to_have_text("old")
+        expect(card(page, "n1").locator("pre")).to_have_text("new")
+
+        follow(page, "Overview")
+        expect(card(page, "Replicas differ for 1 key")).to_contain_text("price is out of date on n3")  # still
+        page.get_by_role("link", name="price").focus()
+        expect(card(page, "n2 is slow")).to_contain_text("slow link")
+        expect(card(page, "1 lock may be stuck")).to_contain_text(f"nightly has been held by {MARKUP}")
+        expect(page.get_by_role("link", name="price")).to_be_focused()
+        follow(page, "nightly")
+        expect(card(page, "nightly").locator("tbody tr")).to_contain_text([MARKUP, "1. worker-8"])
+
+        ask(cluster, "PUT", "/v1/locks/nightly", {"token": token})
+        follow(page, "Overview")
+        expect(card(page, "Clients wait for 1 lock")).to_contain_text("renews its lease on time")
+    cluster.heal()
+
+
+def test_levels_are_tried_while_nodes_are_away(page: Page, cluster: Links) -> None:
+    sign_in(page)
+    follow(page, "Try the levels")
+    cluster.cut(["n1"], ["n2", "n3"])
+    wait_until(lambda: ask(cluster, "GET", "/readyz").status == 503, "n1 to miss the others")
+    for level, outcome in (("strong", "failed"), ("weak", "done")):
+        page.get_by_role("button", name=f"Write {level}").press("Enter")
+        expect(page.get_by_role("status")).to_have_text(f"{level} write: {outcome}")
+    expect(card(page, "n1 has a value")).to_contain_text("hello")
+    expect(card(page, "does not answer")).to_have_count(2)
+    follow(page, "Requests")
+
+    def write_and_look() -> None:  # the page forgets after ten seconds
+        for level in ("strong", "weak"):
+            ask(cluster, "PUT", kv_path("console/try", consistency=level), b"again")
+        expect(page.locator("td:first-child")).to_contain_text(["strong put", "weak put"], timeout=5_000)
+
+    until_it_passes(write_and_look)
+    cluster.heal()
+    put(cluster, "console/try", b"the same everywhere")
+
+
+def test_a_join_is_followed_to_its_end_where_no_token_is_needed(browser: Browser, tmp_path: Path) -> None:
+    with ClusterHarness(tmp_path, 1, replicas=1) as cluster, browser.new_page() as page:
+        guest = cluster.add()
+        until_ok(lambda: ask(cluster, "POST", "/v1/cluster/join", {"name": guest}))
+        page.goto(cluster.url("n1", "/ui/#placement"))
+        expect(page.locator(".strip").first.locator(".first")).to_have_count(64)
+        until_ok(lambda: ask(cluster, "POST", "/v1/cluster/commit"))
+        expect(card(page, "The last change is done: join n2")).to_be_visible()
+        expect(page.locator(".strip").last.locator(".first")).to_have_count(32)

@@ -1,0 +1,204 @@
+"""Why was that slow? One part of a real cluster is held up, and the log, `kvstore trace` and spans must name it.
+
+A fault lasts for a known time at least. A busy machine may add causes of its own, so a try may be repeated.
+"""
+
+from __future__ import annotations
+
+import json
+import socket
+import sqlite3
+import threading
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AbstractContextManager, closing, contextmanager
+from http.server import BaseHTTPRequestHandler, HTTPServer
+from pathlib import Path
+from typing import Any
+from uuid import uuid4
+
+import pytest
+from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTraceServiceRequest
+from opentelemetry.sdk.trace import TracerProvider
+
+import kvstore
+from kvstore.storage.sqlite.data_directory import DATABASE_NAME
+from kvstore.tools.verify.faults.links import between
+from tests.support.cli_runner import Cli
+from tests.support.cluster_harness import ClusterHarness, wait_until
+from tests.support.faulty_links import Links
+from tests.support.http_client import Client, led_by, see_all, until_ok
+from tests.support.retrying import until_it_passes
+
+FAULT_S = 0.4
+Clients = dict[str, Client]
+
+
+class Collector(BaseHTTPRequestHandler):
+    spans: list[Any] = []  # noqa: RUF012
+
+    def do_POST(self) -> None:
+        assert (self.path, self.headers["X-Team"]) == ("/v1/traces", "ours")
+        sent = ExportTraceServiceRequest.FromString(self.rfile.read(int(self.headers["Content-Length"])))
+        self.spans.extend(span for one in sent.resource_spans for scope in one.scope_spans for span in scope.spans)
+        self.send_response_only(200)
+        self.end_headers()
+
+
+@pytest.fixture(scope="module")
+def cluster3(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Links]:
+    """n3 sends spans."""
+    with HTTPServer(("127.0.0.1", 0), Collector) as collector:
+        threading.Thread(target=collector.serve_forever, args=(0.02,), daemon=True).start()
+        cluster = Links(tmp_path_factory.mktemp("slow"))
+        cluster.node_environment["n3"] = {
+            "OTEL_EXPORTER_OTLP_ENDPOINT": f"http://127.0.0.1:{collector.server_port}",
+            "OTEL_EXPORTER_OTLP_HEADERS": "x-team=ours",
+            "OTEL_BSP_SCHEDULE_DELAY": "20",
+        }
+        with cluster:
+            yield cluster
+        collector.shutdown()
+
+
+@contextmanager
+def held_disk(cluster: Links, name: str) -> Iterator[None]:
+    with closing(sqlite3.connect(cluster.data(name) / DATABASE_NAME, timeout=60)) as other_program:
+        other_program.execute("BEGIN IMMEDIATE")
+        yield
+
+
+@contextmanager
+def far(cluster: Links, name: str) -> Iterator[None]:
+    cluster.change(between([name], cluster.others(name)), delay_s=FAULT_S / 2)
+    yield
+    cluster.heal()
+
+
+@contextmanager
+def paused(cluster: Links, name: str) -> Iterator[None]:
+    cluster.stop(name)
+    try:
+        yield
+    finally:
+        cluster.cont(name)
+
+
+def slow_lines(cluster: ClusterHarness, containing: str = "") -> list[dict[str, Any]]:
+    lines = cluster.log("n1").split("\n")[:-1]
+    return [json.loads(line) for line in lines if '"slow request"' in line and containing in line]
+
+
+@pytest.mark.parametrize(
+    ("fault", "node", "cause"),
+    [(held_disk, "n3", "disk"), (far, "n3", "network"), (paused, "n2", "stall"), (paused, "n1", "door")],
+)
+def test_the_log_names_cause_and_node(
+    cluster3: Links, clients: Clients, fault: Callable[..., AbstractContextManager[None]], node: str, cause: str
+) -> None:
+    def hold_up_a_write() -> None:
+        see_all(clients)
+        key = led_by(clients["n1"], "n2", uuid4().hex)
+        with ThreadPoolExecutor() as beside, fault(cluster3, node):
+            beside.submit(clients["n1"].put, key, b"a private value", w="all")
+            time.sleep(FAULT_S)
+        wait_until(lambda: slow_lines(cluster3, key), "a line", timeout_s=4)
+        assert [(line["cause"], line["at"]) for line in slow_lines(cluster3, key)] == [(cause, node)]
+
+    until_it_passes(hold_up_a_write)
+    assert "private" not in cluster3.log("n1")
+
+
+def test_trace_reads_unless_told_to_write(cluster3: Links, clients: Clients) -> None:
+    def trace_a_new_key() -> None:
+        see_all(clients)
+        cli, key = Cli(cluster3.endpoints[:1]), led_by(clients["n1"], "n2", uuid4().hex)
+        absent = cli("trace", key, KVSTORE_WRITE="no")
+        assert absent.code == 0, absent.err
+        assert (absent.json()["status"], clients["n1"].get(key).status) == (404, 404)
+
+        drawn = cli("trace", key, "--write", "a private value", "-w", "all", "-o", "table").out.decode()
+        for row in ("n2 forward from n1", "n3 accept from n2", "commit to disk", "Where the time went"):
+            assert row in drawn
+        assert clients["n1"].get(key).body == b"a private value"
+
+        read = cli("trace", key, "--consistency", "weak")
+        assert (read.code, b"private" in read.out) == (0, False)
+        assert sum(share["ms"] for share in read.json()["spent"]) == pytest.approx(read.json()["took_ms"], abs=0.01)
+
+    until_it_passes(trace_a_new_key)
+
+
+def test_a_slow_replica_is_blamed_only_where_it_is_waited_for(cluster3: Links, clients: Clients) -> None:
+    def write_past_a_held_disk() -> None:
+        see_all(clients)
+        cli, key = Cli(cluster3.endpoints[:1]), led_by(clients["n1"], "n1", uuid4().hex)
+        until_ok(lambda: clients["n1"].put(key, b"n3 takes writes", w="all"))
+        with held_disk(cluster3, "n3"):
+            failed = cli("trace", key, "--write", "v", "-w", "all", "--timeout", "500ms")
+            by_majority = cli("trace", key, "--write", "v")
+        assert (failed.code, by_majority.code) == (6, 0)
+        assert failed.out, failed.err
+        assert "n3" not in [share["node"] for share in by_majority.json()["spent"]]
+        assert ("disk", "n3") in [(share["cause"], share["node"]) for share in failed.json()["spent"]]
+
+    until_it_passes(write_past_a_held_disk)
+
+
+def test_a_story_of_several_steps_has_no_rows_of_other_requests(cluster3: Links, clients: Clients) -> None:
+    see_all(clients)
+    key, is_over = led_by(clients["n1"], "n2", uuid4().hex), threading.Event()
+
+    def read_beside() -> None:
+        with closing(Client(cluster3.http_address("n1"))) as client:
+            while not is_over.is_set():
+                client.get("another", r="all")
+
+    def trace_a_repeatable_write() -> None:
+        headers = {"KV-Trace": "true", "Idempotency-Key": uuid4().hex}
+        story = clients["n1"].call("PUT", f"/v1/kv/{key}", b"v", headers).json()["trace"]
+        rows.extend(row["what"] for row in story["span"]["spans"])
+        assert rows.count("forward from n1") >= 2  # to lock the key, and to unlock it
+
+    rows: list[str] = []
+    with ThreadPoolExecutor() as beside:
+        beside.submit(read_beside)
+        try:
+            for _ in range(3):
+                until_it_passes(trace_a_repeatable_write)
+        finally:
+            is_over.set()
+    assert "read from n1" not in rows
+
+
+def test_spans_join_the_trace_of_the_application(cluster3: Links, clients: Clients) -> None:
+    see_all(clients)
+    tracer = TracerProvider().get_tracer("shop")
+    with kvstore.connect(cluster3.url("n3"), timeout=60) as store:
+        for _ in range(3):  # from the second on they take the quick lane
+            with tracer.start_as_current_span("checkout") as ours:
+                store.put("cart", b"a private value")
+
+    def below(span_id: bytes) -> list[Any]:
+        wait_until(lambda: any(span.parent_span_id == span_id for span in Collector.spans), "spans")
+        return [span for span in Collector.spans if span.parent_span_id == span_id]
+
+    served = below(ours.get_span_context().span_id.to_bytes(8))[0]
+    assert served.name == "PUT /v1/kv/{key}"
+    assert below(served.span_id)[0].trace_id == ours.get_span_context().trace_id.to_bytes(16)
+    assert "private" not in str(Collector.spans)
+
+
+def test_the_log_is_bounded_and_passes_over_waits_while_the_collector_is_dead(tmp_path: Path) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as deaf:
+        flags = ["--slow-request-s", "0", "--otlp-endpoint", f"http://127.0.0.1:{deaf.getsockname()[1]}"]
+        with ClusterHarness(tmp_path, 1, replicas=1, flags=flags) as cluster:
+            began_s = time.monotonic()
+            with closing(Client(cluster.http_address("n1"))) as client:
+                wish = b'{"owner": "me", "ttl": "1m", "wait": "20s"}'
+                assert client.call("POST", "/v1/locks/a", wish, {"Content-Type": "application/json"}).status < 300
+                assert {client.get("k").status for _ in range(100)} == {404}
+            assert cluster.terminate("n1") == 0
+    assert 10 <= len(slow_lines(cluster)) <= 10 + time.monotonic() - began_s
+    assert {line["path"] for line in slow_lines(cluster)} == {"/v1/kv/k"}

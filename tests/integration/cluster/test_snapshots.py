@@ -1,0 +1,49 @@
+"""What a snapshot holds back, acknowledgements and purges, and for how long."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from kvstore.cluster.model.requests import Written
+from kvstore.cluster.protocol.snapshot_messages import Resume
+from kvstore.cluster.repair.tombstone_gc.collector import PASS_S, PURGE_AFTER_S
+from kvstore.cluster.snapshots.broadcast import TooFew
+from kvstore.cluster.snapshots.preimages import PAUSE_S_MAX, UNREAD_S_MAX
+from tests.support.in_process_cluster import TURN_S, Fate, form_cluster, until
+
+
+async def test_members_that_are_not_told_to_resume_do_so_by_themselves() -> None:
+    cluster, now_s = await form_cluster(), asyncio.get_running_loop().time
+    cluster.network.treat(Fate.SILENT, Resume)
+    began_s, taking = now_s(), asyncio.create_task(cluster.nodes[0].snapshots.take())
+    await asyncio.sleep(TURN_S)
+
+    assert isinstance(await cluster.put(0, b"key", b"value", timeout_s=5), Written)
+    assert now_s() - began_s == pytest.approx(PAUSE_S_MAX, abs=0.2)
+    with pytest.raises(TooFew):
+        await taking
+
+
+async def test_a_snapshot_that_nobody_reads_is_dropped() -> None:
+    cluster = await form_cluster()
+    await cluster.nodes[0].snapshots.take()
+    assert all(node.replica.states.keepers for node in cluster.nodes)
+    await asyncio.sleep(UNREAD_S_MAX + 2 * PAUSE_S_MAX)
+    assert not any(node.replica.states.keepers for node in cluster.nodes)
+
+
+@pytest.mark.usefixtures("calm_nodes")
+async def test_a_key_that_is_deleted_meanwhile_stays_in_a_snapshot_however_long_that_is_read() -> None:
+    cluster = await form_cluster()
+    snapshots, long_s = cluster.nodes[0].snapshots, PURGE_AFTER_S + 4 * PASS_S
+    await cluster.put(0, b"key", b"value", needed=3)
+    name = (await snapshots.take()).name
+    await cluster.put(1, b"key", None, needed=3)
+    for _ in range(30):
+        await asyncio.sleep(long_s / 30)
+        page, _ = await snapshots.page(name, b"")
+        assert page.records[b"key"].value == b"value"
+    snapshots.drop(name, is_saved=True)
+    await until(lambda: all(node.floor_member.purged for node in cluster.nodes), long_s)

@@ -1,0 +1,118 @@
+"""A transaction responds after two rounds of disk writes, and requests see its writes before it has unlocked."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from kvstore.cluster.coordination.driver import SWEEP_S
+from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.model.operations import Edit, Set
+from kvstore.cluster.model.requests import Found
+from kvstore.cluster.protocol.intents import Decide, Unlock
+from kvstore.cluster.protocol.messages import REQUEST_LOG_PROTOCOL, Accept, AcceptMany, DigestRead, PrepareMany, Read
+from kvstore.cluster.transactions.outcomes import Ended, Once, TransactionRequest
+from kvstore.storage.ballot import NONE
+from kvstore.storage.record import Record, is_intent
+from tests.integration.cluster.test_prepare_rounds import higher, keys_of, put_all
+from tests.support.in_process_cluster import TURN_S, Cluster, Fate, form_cluster, until
+from tests.support.message_recorder import watch
+
+SLOW_S = 0.03
+"""The time that a reply to a prepare or an accept takes. Everything else is much faster."""
+
+
+async def with_two_keys() -> tuple[Cluster, list[bytes]]:
+    """Return a cluster and two keys with different primaries, which hold b"old"."""
+    cluster = await form_cluster()
+    keys = sorted([*keys_of(cluster, 1, slot=0), *keys_of(cluster, 1, slot=1)])
+    await put_all(cluster, keys, b"old")
+    await asyncio.sleep(TURN_S)
+    return cluster, keys
+
+
+async def write_new(cluster: Cluster, keys: list[bytes], needed: int = 2) -> object:
+    request = TransactionRequest([(key, Edit(Set(b"new"))) for key in keys], needed, 5.0, Once(b"id", b"", True))
+    return await cluster.nodes[0].transactions.carry_out(request)
+
+
+def hold_back(cluster: Cluster, kind: type) -> list[tuple]:
+    """Keep node 0 from submitting its transaction steps of this kind, and return the list that collects them."""
+    context, held = cluster.nodes[0].context, []
+    submit = context.submit
+    context.submit = lambda *step: held.append(step) if type(step[1]) is kind else submit(*step)
+    return held
+
+
+async def test_it_responds_after_two_rounds() -> None:
+    cluster, keys = await with_two_keys()
+    cluster.network.treat(Fate.DELIVERED, PrepareMany, AcceptMany, answer_after_s=SLOW_S)
+    said, now_s = watch(cluster), asyncio.get_running_loop().time
+    began_s = now_s()
+    assert isinstance(await write_new(cluster, keys), Ended)
+    assert (now_s() - began_s) // SLOW_S == 2  # The clock is virtual.
+    assert {type(request).__name__ for _, request in said} == {"Forward", "PrepareMany", "AcceptMany", "DigestRead"}
+    await until(lambda: all(cluster.values_on_disk(key) == [b"new"] * 3 for key in keys))
+
+
+async def test_with_more_copies_than_a_majority_it_responds_after_the_unlock() -> None:
+    cluster, keys = await with_two_keys()
+    assert isinstance(await write_new(cluster, keys, needed=3), Ended)
+    assert [cluster.values_on_disk(key) for key in keys] == [[b"new"] * 3] * 2
+
+
+async def test_while_an_older_node_runs_it_responds_after_the_unlock() -> None:
+    cluster, keys = await with_two_keys()
+    cluster.nodes[0].roster.protocols[2] = REQUEST_LOG_PROTOCOL
+    assert isinstance(await write_new(cluster, keys), Ended)
+    assert all(cluster.values_on_disk(key).count(b"new") >= 2 for key in keys)
+
+
+@pytest.mark.parametrize(("level", "needed"), [(Level.WEAK, 1), (Level.WEAK, 2), (Level.EVENTUAL, 1)])
+async def test_a_weak_read_shows_a_committed_value_before_the_unlock(level: Level, needed: int) -> None:
+    cluster, keys = await with_two_keys()
+    hold_back(cluster, Unlock)
+    assert isinstance(await write_new(cluster, keys), Ended)
+    assert all(is_intent(node.replica.peek(key).record) for node in cluster.nodes for key in keys)
+    found = await asyncio.gather(*(cluster.get(2, key, level=level, needed=needed) for key in keys))
+    assert [one.record.value for one in found] == [b"new", b"new"]
+
+
+async def test_a_weak_read_shows_the_old_value_until_the_transaction_commits() -> None:
+    cluster, keys = await with_two_keys()
+    held = hold_back(cluster, Decide)
+    writing = asyncio.ensure_future(write_new(cluster, keys))
+    await until(lambda: held)
+    found = await cluster.get(2, keys[0], level=Level.WEAK)
+    assert isinstance(found, Found)
+    assert found.record.value == b"old"
+    writing.cancel()
+
+
+async def test_a_slow_weak_read_does_not_look_for_a_verdict_beyond_its_timeout() -> None:
+    cluster, keys = await with_two_keys()
+    hold_back(cluster, Unlock)
+    await write_new(cluster, keys)
+    cluster.network.treat(Fate.DELIVERED, Read, answer_after_s=0.07)
+    now_s = asyncio.get_running_loop().time
+    began_s = now_s()
+    assert isinstance(await cluster.get(2, keys[0], level=Level.WEAK, needed=2, timeout_s=0.09), Found)
+    assert now_s() - began_s <= 0.09 + SWEEP_S
+
+
+async def test_an_attempt_does_not_commit_if_a_write_has_replaced_one_of_its_intents() -> None:
+    """Only the other replicas have that write, so the coordinator's own replica still shows the intent."""
+    cluster, keys = await with_two_keys()
+    ballot = higher(cluster, 2) + (1000 << 22)
+    overwrite = Accept(keys[0], Record(ballot, ballot, False, b"between"), NONE)
+    done = []
+
+    def write_over_the_intent() -> None:
+        if not done:
+            done.extend(cluster.nodes[slot].on_request(overwrite, 0, lambda *_: None, 0) for slot in (1, 2))
+
+    cluster.network.treat(Fate.DELIVERED, DigestRead, then=write_over_the_intent)
+    assert isinstance(await write_new(cluster, keys), Ended)
+    assert done
+    assert [(await cluster.get(1, key)).record.value for key in keys] == [b"new", b"new"]

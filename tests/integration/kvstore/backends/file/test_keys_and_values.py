@@ -1,0 +1,195 @@
+"""kvstore.open(): the same methods as a cluster's client, the same refusals, and what a file adds to them."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import os
+import sqlite3
+import threading
+import time
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+import kvstore
+from kvstore import Get
+from kvstore.client.async_client import AsyncClient
+from tests.integration.kvstore.backends.file.conftest import Opened, ShiftedClock
+
+
+async def test_what_is_written_is_read_with_all_that_belongs_to_it(db: AsyncClient) -> None:
+    written = await db.put("a/ä", "text", content_type="text/plain", consistency="weak", w="all")
+    found = await db.get("a/ä", r=1)
+    assert found is not None
+    assert (found.key, found.text, found.content_type, found.version) == ("a/ä", "text", "text/plain", written.version)
+    assert (written.level, written.acks, written.replicas) == ("weak", 1, 1)
+    assert found.receipt == kvstore.Receipt(level="strong", n=1, needed=1, acks=1)
+    weak = await db.get("a/ä", consistency="eventual")
+    assert weak is not None
+    assert weak.receipt is not None
+    assert (weak.receipt.level, weak.receipt.age is not None) == ("eventual", True)
+    assert await db.get("b") is None
+
+
+async def test_a_second_client_of_the_file_sees_it_at_once_and_versions_grow(opened: Opened) -> None:
+    one, other = await opened(), await opened()
+    versions = [(await client.put("a", b"%d" % turn)).version for turn in range(4) for client in (one, other)]
+    versions += [(await one.delete("a")).version, (await other.delete("a")).version, (await one.put("a", "x")).version]
+    assert versions == sorted(set(versions))
+    assert all(len(version) == 16 for version in versions)
+    found = await other.get("a")
+    assert found is not None
+    assert found.text == "x"
+
+
+async def test_what_is_no_version_is_refused(db: AsyncClient) -> None:
+    with pytest.raises(kvstore.BadRequest, match="give the version as it came"):
+        await db.put("a", "x", if_match="12")
+
+
+async def test_what_expired_does_not_come_back_when_the_clock_does(db: AsyncClient, clock: ShiftedClock) -> None:
+    for key in ("got", "listed", "batched", "put over", "swept"):
+        await db.put(key, "x", ttl=60, fence=None)
+    await db.put("stays", "x")
+    found = await db.get("got")
+    assert found is not None
+    assert found.expires_in is not None
+    assert 59 < found.expires_in <= 60
+
+    clock.wall_shift_ms = 61_000
+    assert await db.get("got") is None
+    assert [entry.key async for entry in db.list(prefix="listed")] == []
+    assert await db.batch([Get("batched")]) == [None]
+    with pytest.raises(kvstore.VersionMismatch):
+        await db.put("put over", "y", if_match="*")
+    await db.put("stays", "y")  # sweeps up what nobody asks for
+
+    clock.wall_shift_ms = 0
+    assert [entry.key async for entry in db.list()] == ["stays"]
+    for key in ("got", "listed", "batched", "put over", "swept"):
+        assert await db.get(key) is None, key
+
+
+async def test_a_rotten_value_is_an_error_and_never_an_absence(db: AsyncClient, path: Path) -> None:
+    await db.put("a", "1")
+    await db.put("b", "2")
+    meddler = sqlite3.connect(path)
+    meddler.execute("UPDATE entries SET value = x'39' WHERE key = x'61'")
+    meddler.commit()
+    meddler.close()
+    with pytest.raises(kvstore.ReadFailed, match="changed on disk") as failure:
+        await db.get("a")
+    assert failure.value.code == "damaged"
+    results = await db.batch([Get("a"), Get("b")])
+    assert isinstance(results[0], kvstore.ReadFailed)
+    assert isinstance(results[1], kvstore.Value)
+    with pytest.raises(kvstore.ReadFailed):
+        [entry async for entry in db.list(values=True)]
+    await db.put("a", "3")
+    found = await db.get("a")
+    assert found is not None
+    assert found.text == "3"
+
+
+async def test_a_file_that_others_hold_is_waited_for_until_the_deadline(db: AsyncClient, path: Path) -> None:
+    await db.put("a", "1")
+    other = sqlite3.connect(path, isolation_level=None)
+    other.execute("BEGIN EXCLUSIVE")
+    with pytest.raises(kvstore.Overloaded, match="nothing was read or written") as refusal:
+        await db.put("a", "2", timeout=0.1)
+    assert refusal.value.outcome == "not-applied"
+    with pytest.raises(kvstore.ReadTimedOut):
+        await db.get("a", timeout=0.1)
+    waiting = asyncio.ensure_future(db.put("a", "3"))
+    await asyncio.sleep(0)
+    other.execute("COMMIT")
+    other.close()
+    await waiting
+    found = await db.get("a")
+    assert found is not None
+    assert found.text == "3"
+
+
+async def test_a_cancelled_write_is_whole_or_not_there(db: AsyncClient) -> None:
+    for turn in range(20):
+        writing = asyncio.ensure_future(db.put(f"a{turn}", "1"))
+        for _ in range(turn % 4):
+            await asyncio.sleep(0)
+        writing.cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await writing
+        await db.put("after", "1")
+    assert {entry.size async for entry in db.list()} == {1}
+
+
+async def test_a_cancelled_call_on_a_busy_file_logs_nothing(
+    db: AsyncClient, path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    gc.collect()
+    caplog.clear()
+    with closing(sqlite3.connect(path)) as other:
+        other.execute("BEGIN EXCLUSIVE")
+        for _ in range(20):
+            writing = asyncio.ensure_future(db.put("a", "1"))
+            await asyncio.sleep(0)
+            time.sleep(0.002)  # noqa: ASYNC251 - the file's thread finds it busy before the loop hears of that
+            writing.cancel()
+            await asyncio.wait([writing])
+    await db.put("after", "1")
+    gc.collect()
+    assert not caplog.records
+
+
+def test_a_strangers_file_is_refused_with_words(path: Path) -> None:
+    path.write_text("dear friend")
+    with kvstore.open(path) as db, pytest.raises(kvstore.BadRequest, match="nothing was touched") as refusal:
+        db.get("a")
+    assert refusal.value.code == "bad-file"
+    assert path.read_text() == "dear friend"
+    with pytest.raises(ValueError, match="names no file"):
+        kvstore.open(":memory:")
+
+
+def test_without_await_and_from_many_threads(path: Path) -> None:
+    with kvstore.open(path) as db:
+
+        def count() -> None:
+            for _ in range(10):
+                with db.lock("l") as lock:
+                    found = db.get("n")
+                    db.put("n", str(int(found.text) + 1 if found else 1), fence=lock)
+
+        threads = [threading.Thread(target=count) for _ in range(4)]
+        for thread in threads:
+            thread.start()
+        for thread in threads:
+            thread.join()
+        found = db.get("n")
+        assert found is not None
+        assert found.text == "40"
+    with kvstore.open(str(path)) as db:
+        assert [entry.key for entry in db.list()] == ["n"]
+
+
+def test_a_child_of_a_fork_uses_the_same_client(path: Path) -> None:
+    """The one with await; the one without has a thread, which no child inherits, and says so."""
+    db = kvstore.open_async(path)
+    asyncio.run(db.put("a", "parent"))
+    child = os.fork()
+    if child == 0:
+        code = 1
+        try:
+            asyncio.run(db.put("b", "child"))
+            code = 0
+        finally:
+            os._exit(code)
+    assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 0
+
+    async def look() -> list[str]:
+        found = [entry.key async for entry in db.list()]
+        await db.close()
+        return found
+
+    assert asyncio.run(look()) == ["a", "b"]

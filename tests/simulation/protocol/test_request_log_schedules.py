@@ -1,0 +1,144 @@
+"""Retry-safe writes under random schedules (request_logs.py), and a mutant for each rule that makes them safe."""
+
+from __future__ import annotations
+
+from collections import Counter
+from unittest.mock import patch
+
+import pytest
+from msgspec.structs import replace
+
+from kvstore.cluster.coordination.writing.unprepared import UnpreparedPuts
+from kvstore.cluster.protocol import retries
+from kvstore.cluster.protocol.acceptor import Acceptor
+from kvstore.cluster.protocol.proposer import Proposer
+from kvstore.storage import record
+from kvstore.storage.ballot import NONE
+from kvstore.storage.request_log import RequestLog, inheriting
+from tests.simulation.protocol.request_logs import Node, Options, Violation, World
+
+PRESETS = {
+    "request logs, all kinds of writes": Options(),
+    "request logs, puts": Options(kinds=("put", "put", "plain put"), loss=0.25, pauses_ms=(1, 5, 30, 150), restart=0.3),
+    "request logs, conditions": Options(kinds=("create", "delete", "swap"), loss=0.25, timeout=0.5),
+    "request logs, trimmed": Options(pauses_ms=(1, 30, 61_000, 601_000)),
+    "request logs, purged": Options(kinds=("delete", "delete", "incr", "create"), retry=1, purge=1),
+}
+ALL, PUTS, CONDITIONS, TRIMMED, PURGED = PRESETS.values()
+SEEDS, MUTANT_SEEDS = 100, 3_000
+
+
+def holds(seed, options):
+    try:
+        World(seed, options).run()
+    except Violation:
+        return False
+    return True
+
+
+def test_no_schedule_applies_a_write_twice_or_reports_a_wrong_result() -> None:
+    counts = sum((World(seed, options).run() for options in PRESETS.values() for seed in range(SEEDS)), Counter())
+    assert min(counts[case] for case in ("replays", "refusals", "unknown", "skipped prepares", "purges")) >= 50, counts
+
+
+# The product's own functions, which the mutants below wrap.
+look_up, accept, apply_once = retries.look_up, Proposer._accept, Proposer._apply_once
+start, admit = UnpreparedPuts.__init__, UnpreparedPuts.admit
+lower_bound, may_skip_prepare = UnpreparedPuts.lower_bound, UnpreparedPuts.may_skip_prepare
+
+
+def apply_without_looking(self, base, ballot):
+    with patch.object(retries, "look_up", lambda *_: retries.Status.NEW):
+        return apply_once(self, base, ballot)
+
+
+def ignore_finished_below(base, request, floor=NONE):
+    if base is not None and base.requests is not None:
+        entries = tuple(entry for entry in base.requests.entries if entry.id.finished_below <= request.number)
+        base = replace(base, requests=replace(base.requests, entries=entries))
+    return look_up(base, request, floor)
+
+
+def inherit_results(log, earlier):
+    merged = inheriting(log, earlier)
+    if merged is log:
+        return log
+    results = {entry.id: entry for entry in earlier.entries}
+    return replace(merged, entries=tuple(results.get(entry.id, entry) for entry in merged.entries))
+
+
+def complete_log(entries, forgotten_ms=0, is_partial=False):
+    return RequestLog(entries, forgotten_ms, is_partial=False)
+
+
+def skip_under_any_ballot(self, request, ballot, own):
+    return may_skip_prepare(self, request, NONE + 1, own)
+
+
+def trust_ids_from_before_the_start(self, *arguments):
+    start(self, *arguments)
+    self._owner_since_ms = 0
+
+
+def stand_in_under_any_ballot(self, key, change, topology):
+    """Other nodes still never skip the prepare, but they propose under their ordinary ballots."""
+    return min(lower_bound(self, key, change, topology), NONE + 1)
+
+
+def admit_without_lead(self, key, change, request, topology):
+    with patch.object(UnpreparedPuts, "lower_bound", lambda *_: NONE):
+        return admit(self, key, change, request, topology)
+
+
+def accept_without_noting(self, *arguments):
+    was = self.may_be_applied
+    steps = accept(self, *arguments)
+    ask = next(steps)
+    self.may_be_applied = was
+    try:
+        steps.send((yield ask))
+    except StopIteration as stop:
+        return stop.value
+
+
+MUTANTS = {
+    "a retry does not look in the log": (ALL, [(Proposer, "_apply_once", apply_without_looking)]),
+    "a refusal is not logged": (CONDITIONS, [(retries, "refused", lambda change, base: base)]),
+    "a timeout after an accept is not applied": (CONDITIONS, [(Proposer, "_accept", accept_without_noting)]),
+    "a finished request counts as new": (ALL, [(retries, "look_up", ignore_finished_below)]),
+    "a trimmed request counts as new": (TRIMMED, [(retries, "is_forgotten", lambda *_: False)]),
+    "the floor is ignored": (PURGED, [(retries, "look_up", lambda base, request, floor=NONE: look_up(base, request))]),
+    "a restarted node ignores floors from before": (
+        PURGED,
+        [(Node, "known_floor", lambda self: max(self.floor, self.seal))],
+    ),
+    "replicas do not inherit ids": (PUTS, [(Acceptor, "inheriting", lambda self, new, earlier: new)]),
+    "proposers do not inherit ids": (
+        PUTS,
+        [(Proposer, "with_all_fences", lambda self, base, promises: base)],
+    ),
+    "inherited ids keep their results": (PUTS, [(record, "inheriting", inherit_results)]),
+    "a put without a prepare claims a complete log": (
+        PUTS,
+        [(retries, "RequestLog", complete_log)],
+    ),
+    "every node skips the prepare": (PUTS, [(UnpreparedPuts, "lower_bound", lambda *_: NONE)]),
+    "a second attempt skips the prepare": (PUTS, [(UnpreparedPuts, "is_first_attempt", lambda *_: True)]),
+    "a restarted owner trusts older ids": (PUTS, [(UnpreparedPuts, "__init__", trust_ids_from_before_the_start)]),
+    "the owner skips the prepare under any ballot": (
+        PUTS,
+        [(UnpreparedPuts, "may_skip_prepare", skip_under_any_ballot)],
+    ),
+    "stand-ins use ordinary ballots": (
+        PUTS,
+        [(UnpreparedPuts, "lower_bound", stand_in_under_any_ballot), (UnpreparedPuts, "admit", admit_without_lead)],
+    ),
+}
+
+
+@pytest.mark.parametrize("name", MUTANTS)
+def test_a_schedule_finds_the_missing_rule(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    options, replacements = MUTANTS[name]
+    for replacement in replacements:
+        monkeypatch.setattr(*replacement)
+    assert not all(holds(seed, options) for seed in range(MUTANT_SEEDS))

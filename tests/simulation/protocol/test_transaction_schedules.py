@@ -1,0 +1,71 @@
+"""Transactions are strictly serializable in the model, and each rule that is left out is noticed."""
+
+from __future__ import annotations
+
+import pytest
+from msgspec.structs import replace
+
+from kvstore.cluster.model.requests import ALWAYS
+from kvstore.cluster.protocol.intents import Attempt, Decide, Decision, Unlock
+from kvstore.cluster.transactions import transaction, write_batcher
+from kvstore.cluster.transactions.transaction import Propose, Transaction
+from tests.simulation.protocol.transactions import World
+
+_record, _decide = Decision.record, Decide.apply
+
+
+async def _confirm_nothing(self: Transaction) -> None:
+    return None
+
+
+async def _drop_read_locks(self: Transaction, in_order: bool) -> object:
+    """Each as soon as it has been read."""
+    propose = self._propose
+
+    async def dropping(steps: list) -> list:
+        outcomes = await propose(steps)
+        await propose([(key, Unlock(self.attempt)) for key, lock in steps if not lock.edits[-1].writes])
+        return outcomes
+
+    self._propose = dropping
+    obstacle = await _lock_all(self, in_order)
+    self._propose = propose
+    return obstacle or self._answer()
+
+
+_lock_all = Transaction._lock_all
+
+
+async def _presume_abort(attempt: Attempt, key: bytes, propose: Propose) -> None:
+    await propose([(key, Unlock(attempt))])
+
+
+async def _close_at_once(self: Transaction) -> None:
+    self.may_close = True
+
+
+MISTAKES = {
+    "a read lock is dropped early": (Transaction, "_lock_all", _drop_read_locks),
+    "intents are not confirmed": (Transaction, "confirm", _confirm_nothing),
+    "the decision is closed before the late unlock": (Transaction, "finish", _close_at_once),
+    "the decision is forgotten with its coordinator": (transaction, "resolve", _presume_abort),
+    "the decision expires while it is needed": (
+        Decision,
+        "record",
+        lambda self, ballot: _record(replace(self, is_needed=False), ballot),
+    ),
+    "a late prepare counts as committed": (Unlock, "commits", lambda self, intent: bool(self.committed)),
+    "a group goes over a verdict": (write_batcher, "EMPTY", ALWAYS),
+    "a commit may come at any time": (Decide, "is_too_late", lambda self, ballot: False),
+    "an abort is not noted": (Decide, "apply", lambda self, base, ballot: self.verdict and _decide(self, base, ballot)),
+}
+
+
+def test_one_order_explains_every_schedule() -> None:
+    assert [seed for seed in range(3_000) if not World(seed).is_serializable()] == []
+
+
+@pytest.mark.parametrize("mistake", MISTAKES)
+def test_a_mistake_is_caught(mistake: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(*MISTAKES[mistake])
+    assert not all(World(seed).is_serializable() for seed in range(30_000))

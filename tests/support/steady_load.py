@@ -1,0 +1,141 @@
+"""Users of every kind who go on while nodes are restarted, and remember what they were told."""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from itertools import count
+
+import kvstore
+from kvstore.server.http.server import NOTICE_S
+from kvstore.values import Consistency
+from tests.support.cluster_harness import ClusterHarness, wait_until
+from tests.support.http_client import Client, NoAnswer
+
+LEVELS: tuple[Consistency, ...] = ("strong", "weak", "eventual")
+HOT_KEYS = 6
+"""Enough for each of three nodes to be the primary of some."""
+PAUSE_S = 0.01
+"""Between two steps of a user: other tests share the machine."""
+TIMEOUT_S = 30.0
+
+Step = Callable[[int], object]
+
+
+class Refused(Exception):
+    """A plain request was answered with an error."""
+
+
+class SteadyLoad:
+    """The library with all endpoints, and plain HTTP at each node for as long as that says that it is ready."""
+
+    def __init__(self, cluster: ClusterHarness, lease_s: float = 60.0) -> None:
+        self._cluster, self._lease_s = cluster, lease_s
+        self._numbers = count()
+        self._steps: Counter[str] = Counter()
+        self._over = threading.Event()
+        self._written: dict[str, bytes] = {}
+        self._counted: list[int] = []
+        self.errors: list[tuple[str, Exception]] = []
+        """Which user met what."""
+
+    @contextlib.contextmanager
+    def running(self) -> Iterator[None]:
+        """The users are at work while the block lasts."""
+        with kvstore.connect(self._cluster.endpoints, timeout=TIMEOUT_S) as client, contextlib.ExitStack() as opened:
+            users: dict[str, Step] = {level: partial(self._write_new, client, level) for level in LEVELS}
+            for twin in "ab":
+                users[f"hot {twin}"] = partial(self._write_hot, client)
+                users[f"count {twin}"] = partial(self._count, client)
+                users[f"lock {twin}"] = partial(self._lock, client)
+            for name in self._cluster.names:
+                plain = opened.enter_context(contextlib.closing(Client(self._cluster.http_address(name))))
+                users[f"plain {name}"] = partial(self._ask_plainly, plain)
+            self._steps = Counter(dict.fromkeys(users, 0))
+            with ThreadPoolExecutor(len(users)) as pool:
+                running = [pool.submit(self._run, *user) for user in users.items()]
+                try:
+                    self.go_on()
+                    yield
+                    self.go_on()
+                finally:
+                    self._over.set()
+                    for each in running:
+                        each.result()
+
+    def go_on(self, steps: int = 5) -> None:
+        """Waits until every user has made so many more steps."""
+        goal = {user: made + steps for user, made in self._steps.items()}
+        wait_until(lambda: all(self._steps[user] >= goal[user] for user in goal), "all users to go on")
+
+    def assert_nothing_is_lost(self) -> None:
+        """All that was acknowledged is there, and nothing was counted twice."""
+        with kvstore.connect(self._cluster.endpoints, timeout=TIMEOUT_S) as client:
+            for level in LEVELS:
+                keys = [key for key in self._written if key.startswith(f"new/{level}/")]
+                assert keys
+                for start in range(0, len(keys), 1_000):
+                    some = keys[start : start + 1_000]
+                    found = client.batch([kvstore.Get(key) for key in some], consistency="weak", r="all")
+                    assert [getattr(one, "value", one) for one in found] == [self._written[key] for key in some]
+            total = sum(_number(client.get(f"count/{place}")) for place in range(HOT_KEYS))
+        unknown = sum(user.startswith("count") for user, _ in self.errors)
+        assert len(self._counted) <= total <= len(self._counted) + unknown
+
+    def _run(self, user: str, step: Step) -> None:
+        while not self._over.wait(PAUSE_S):
+            try:
+                step(next(self._numbers))
+            except (kvstore.KvstoreError, NoAnswer, Refused) as error:
+                self.errors.append((user, error))
+            self._steps[user] += 1
+
+    def _write_new(self, client: kvstore.Client, level: Consistency, number: int) -> None:
+        key, value = f"new/{level}/{number}", b"%d" % number
+        client.put(key, value, consistency=level)
+        self._written[key] = value
+        client.get(key, consistency=level)
+
+    def _write_hot(self, client: kvstore.Client, number: int) -> None:
+        client.put(f"hot/strong/{number % HOT_KEYS}", str(number))
+        client.get(f"hot/strong/{number % HOT_KEYS}")
+
+    def _count(self, client: kvstore.Client, number: int) -> None:
+        client.update(f"count/{number % HOT_KEYS}", lambda found: str(_number(found) + 1))
+        self._counted.append(number)
+
+    def _lock(self, client: kvstore.Client, number: int) -> None:
+        with client.lock(f"lock/{number % HOT_KEYS}", ttl=self._lease_s, wait=TIMEOUT_S):
+            pass
+
+    def _ask_plainly(self, client: Client, number: int) -> None:
+        for level in LEVELS:
+            key = f"hot/{level}/{number % HOT_KEYS}"
+            for ask in (partial(client.put, key, b"plain"), partial(client.get, key)):
+                looked_s = time.monotonic()
+                if not _is_ready(client):
+                    return
+                try:
+                    answer = ask(consistency=level, timeout=f"{TIMEOUT_S:g}s")
+                except NoAnswer:
+                    if time.monotonic() - looked_s > NOTICE_S:  # a busy machine: what it had heard was too old
+                        return
+                    raise
+                if answer.status not in {200, 404}:
+                    raise Refused(f"{key}: {answer}")
+
+
+def _is_ready(client: Client) -> bool:
+    try:
+        return client.call("GET", "/readyz").status == 200
+    except NoAnswer:
+        return False
+
+
+def _number(found: kvstore.Value | None) -> int:
+    return 0 if found is None else int(found.text)
