@@ -125,7 +125,8 @@ def kvstore(context: click.Context, endpoints: str, output: str | None) -> None:
     choices = context.ensure_object(Choices)
     if choices.file is not None and context.invoked_subcommand not in ON_A_FILE_TOO:
         raise click.UsageError(f"`kvstore {context.invoked_subcommand}` works on nodes only; leave --file out")
-    choices.named, choices.output = endpoints, output
+    choices.named = endpoints
+    choices.output = output
     choices.endpoints_from = context.get_parameter_source("endpoints") or ParameterSource.DEFAULT
 
 

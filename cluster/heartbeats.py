@@ -20,7 +20,8 @@ from kvstore.cluster.protocol.messages import LATEST_PROTOCOL, Alive, Answer, He
 from kvstore.cluster.recovery.state_loss import Recollection
 from kvstore.cluster.snapshots.restore_status import RestoreStatus
 
-QUICK_BEATS, QUICK_INTERVAL_S = 100, 0.02
+QUICK_BEATS = 100
+QUICK_INTERVAL_S = 0.02
 """A node that has just started asks what others remember of it before it takes part, and asks quickly for a while."""
 HEARD_S = 1.0
 """How long a node that stops waits for the others to say that they have heard of it."""
@@ -33,8 +34,12 @@ class Heartbeats:
 
     def __init__(self, parts: Parts, recollection: Recollection, wall_watch: WallWatch, restore: RestoreStatus) -> None:
         self._restore = restore
-        self._parts, self._recollection, self._wall_watch = parts, recollection, wall_watch
-        self._clock, self._roster, self._transport = parts.context.clock, parts.context.roster, parts.context.transport
+        self._parts = parts
+        self._recollection = recollection
+        self._wall_watch = wall_watch
+        self._clock = parts.context.clock
+        self._roster = parts.context.roster
+        self._transport = parts.context.transport
         self._beaten_by_s: dict[int, float] = {}
         self._bars_heard: dict[int, int] = {}
         self.is_leaving = False
@@ -54,7 +59,8 @@ class Heartbeats:
 
     def beat_all(self) -> None:
         """One beat to each other member."""
-        beat, answered = self._beat(), partial(self._answered, self._clock.monotonic_s(), self._recollection.boot)
+        beat = self._beat()
+        answered = partial(self._answered, self._clock.monotonic_s(), self._recollection.boot)
         for slot in self._others:
             self._transport.send(slot, beat, answered)
 
@@ -67,12 +73,17 @@ class Heartbeats:
 
     def handle(self, beat: Heartbeat, respond: Respond, token: int) -> None:
         """Answers a peer's beat at once."""
-        parts, recollection = self._parts, self._recollection
-        self._beaten_by_s[beat.slot], self._bars_heard[beat.slot] = self._clock.monotonic_s(), beat.fitness
+        parts = self._parts
+        recollection = self._recollection
+        self._beaten_by_s[beat.slot] = self._clock.monotonic_s()
+        self._bars_heard[beat.slot] = beat.fitness
         self._note(beat.slot, beat.protocol)
         self._restore.merge(beat.restore_state)
-        told, is_noted = recollection.beaten_by(beat), recollection.has_noted(beat.slot)
-        wall_ms, sequence, highest = self._clock.wall_ms(), recollection.sequence, parts.context.ballots.highest
+        told = recollection.beaten_by(beat)
+        is_noted = recollection.has_noted(beat.slot)
+        wall_ms = self._clock.wall_ms()
+        sequence = recollection.sequence
+        highest = parts.context.ballots.highest
         recall = recollection.recall(beat)
         alive = Alive(
             wall_ms, sequence, self._bars, told, highest, is_noted, recall, LATEST_PROTOCOL, self._restore.state
@@ -96,7 +107,8 @@ class Heartbeats:
 
     def _beat(self) -> Heartbeat:
         boot, sequence = self._recollection.mark()
-        slot, incarnation = self._parts.slot, self._parts.engine.incarnation
+        slot = self._parts.slot
+        incarnation = self._parts.engine.incarnation
         return Heartbeat(
             self._clock.wall_ms(),
             sequence,

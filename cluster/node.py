@@ -122,7 +122,7 @@ log = structlog.get_logger()
 class ClusterNode:
     """One node, between its engine and its peers."""
 
-    def __init__(
+    def __init__(  # noqa: PLR0915
         self,
         *,
         slot: int,
@@ -152,8 +152,14 @@ class ClusterNode:
         recorder: where transport and engine note their times, if they do.
         """
         self._figures: Callable[[], Awaitable[Figures]] | None = None
-        self.slot, self._topology, self._engine, self._commits = slot, topology, engine, commits
-        self._transport, self._clock, self._tasks, self._enter = transport, clock, tasks, enter
+        self.slot = slot
+        self._topology = topology
+        self._engine = engine
+        self._commits = commits
+        self._transport = transport
+        self._clock = clock
+        self._tasks = tasks
+        self._enter = enter
         ceiling_ms = int(engine.facts.get(CLOCK_CEILING, b"0"))
         self.ballots = BallotClock(clock, slot, ceiling_ms, self._reserve)
         self.fitness = Fitness()
@@ -218,8 +224,10 @@ class ClusterNode:
         self.context.submit = self.coordinator.submit_one
         self._succession = Succession(self.context, self.primary, self.coordinator.submit, topology, slot, tasks)
         self.page = Listing(self.context, self.coordinator.read, topology, slot).page
-        self.write, self.begin_write = self.coordinator.write, self.coordinator.begin_write
-        self.begin_writes, self.begin_read = self.coordinator.begin_writes, self.coordinator.begin_read
+        self.write = self.coordinator.write
+        self.begin_write = self.coordinator.begin_write
+        self.begin_writes = self.coordinator.begin_writes
+        self.begin_read = self.coordinator.begin_read
         self.locks = ClusterLocks(
             self.context,
             self.primary,
@@ -234,7 +242,8 @@ class ClusterNode:
         parts = Parts(
             self.context, self.replica, engine, commits, self.marks, self.trees, self.fitness, tasks, topology, slot
         )
-        self.transactions, self.sizes = Transactions(parts, self.coordinator, self.primary.lines), ValueSizes(parts)
+        self.transactions = Transactions(parts, self.coordinator, self.primary.lines)
+        self.sizes = ValueSizes(parts)
         self._read_at_least = partial(read_at_least, parts, self.coordinator)
         self.register = TopologyRegister(parts, self.learn)
         self.recollection = Recollection(
@@ -245,7 +254,9 @@ class ClusterNode:
             on_changed=lambda: self._heartbeats.beat_all(),  # noqa: PLW0108 - they are made of this
             on_lost=self.register.forget,
         )
-        self.cuts, self.snapshots, self.restore_status = Cuts(parts, folder), Snapshots(parts), RestoreStatus(parts)
+        self.cuts = Cuts(parts, folder)
+        self.snapshots = Snapshots(parts)
+        self.restore_status = RestoreStatus(parts)
         self._heartbeats: Heartbeats = Heartbeats(parts, self.recollection, self.wall_watch, self.restore_status)
         self.restoring = Restoring(
             parts, self.locks.registers, self.page, self.restore_status, self._heartbeats.be_heard
@@ -262,7 +273,8 @@ class ClusterNode:
         self.hints.on_added = self.merge_back.on_added = self.floor_member.note
         self.anti_entropy = AntiEntropy(parts, anti_entropy_interval_s, self.floor_member.adopt)
         self.floors = Floors(parts, self.anti_entropy.comparing, purge_after_s, clock_offset_max_s)
-        self._pace, above_all = Pace(clock, move_bytes_per_s), partial(self.recollection.rounds.above_all, margin=False)
+        self._pace = Pace(clock, move_bytes_per_s)
+        above_all = partial(self.recollection.rounds.above_all, margin=False)
         self.watches = Watches(Asking(parts, self.coordinator.read, self.sizes), self.recollection.boot, purge_after_s)
         self.mover = Mover(
             parts, self.register, self._pace, self.hints, self.merge_back, above_all, self.watches.are_behind
@@ -274,7 +286,8 @@ class ClusterNode:
         self, on_round_trip: Callable[[int, float], None], figures: Callable[[], Awaitable[Figures]]
     ) -> None:
         """Who is told the slot and the seconds of each heartbeat's round trip, and who answers AskStats."""
-        self._heartbeats.on_round_trip, self._figures = on_round_trip, figures
+        self._heartbeats.on_round_trip = on_round_trip
+        self._figures = figures
 
     async def load(self) -> None:
         """Brings into memory what is on disk; to be awaited before anything is asked of this node. Commits must run."""
@@ -302,7 +315,8 @@ class ClusterNode:
 
     def learn(self, topology: Topology) -> None:
         """Enters that topology's epoch, if it is a later one. It is on disk before anything that is decided in it."""
-        before, recollection = self._topology(), self.recollection
+        before = self._topology()
+        recollection = self.recollection
         if not topology.is_changed or topology.epoch <= before.epoch or topology.cluster_id != before.cluster_id:
             return
         is_stranger = not (before.is_changed or recollection.peers.slots or self.register.state.record)
@@ -457,7 +471,8 @@ class ClusterNode:
     def _floor_of(self, key: bytes) -> int:
         """Return the ballot up to which some replica may have purged the tombstones of the key's partition."""
         partition = self.trees.partition_of(key)
-        floor, seal = self.marks.floors.get(partition, 0), self.replica.gates.sealed(partition)
+        floor = self.marks.floors.get(partition, 0)
+        seal = self.replica.gates.sealed(partition)
         return max(floor, seal, self.floors.highest_before_start())
 
     async def _tell_figures(self, respond: Respond, token: int) -> None:

@@ -21,7 +21,8 @@ FOLDERS = ("/usr/bin", "/usr/local/bin", "/opt/homebrew/bin")
 PATIENCE_S = 20.0
 SQLITE_MIN = (3, 31)
 """An older one is refused by the node."""
-ROUNDS, CALLS = 25, 10_000
+ROUNDS = 25
+CALLS = 10_000
 
 
 class _Counter:
@@ -66,7 +67,8 @@ def kind() -> str:
 def others() -> list[str]:
     """Other interpreters of this version, each once."""
     name = f"python{sys.version_info.major}.{sys.version_info.minor}"
-    known, found = {os.path.realpath(sys.executable)}, []
+    known = {os.path.realpath(sys.executable)}
+    found = []
     for folder in (*os.environ.get("PATH", "").split(os.pathsep), *FOLDERS):
         path = os.path.join(folder, name)
         if os.path.isfile(path) and (real := os.path.realpath(path)) not in known:
@@ -97,11 +99,13 @@ def main() -> None:
     except ImportError:  # whatever comes of it, pip says it better
         print(sys.executable)
         return
-    chosen, best_s = sys.executable, float("inf")
+    chosen = sys.executable
+    best_s = float("inf")
     for path in others():
         found = measured(path)
         if found is not None and found[1] == own_kind and found[0] < min(best_s, CLEARLY * own_s):
-            chosen, best_s = path, found[0]
+            chosen = path
+            best_s = found[0]
     if chosen != sys.executable:
         print(
             f"{chosen} is {own_s / best_s:.1f} times as fast as {sys.executable}: the environment is made with it. "

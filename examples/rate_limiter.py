@@ -19,7 +19,8 @@ def is_allowed(client, user, limit=20, window_s=60):
 
 
 def main():
-    user, allowed = uuid.uuid4(), 0
+    user = uuid.uuid4()
+    allowed = 0
     client = kvstore.connect(ENDPOINTS, timeout=30)
     with client, ThreadPoolExecutor(4) as servers:
         for burst in range(1, 6):

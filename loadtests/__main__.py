@@ -88,7 +88,8 @@ def _run(cluster: LoadCluster, profile: str, seconds: float, folder: Path, optio
         progress = stack.enter_context(Progress(every_s=15.0))
         progress.say(f"{len(cluster.urls)} nodes: {' '.join(cluster.urls.values())}")
         killing: Iterator[int] = cluster.kill_in_turn(seconds, progress.say) if profile == "chaos" else iter(())
-        deaths, began_s = 0, time.monotonic()
+        deaths = 0
+        began_s = time.monotonic()
         try:
             while process.poll() is None and (passed_s := time.monotonic() - began_s) < seconds + AFTER_S_MAX:
                 deaths = next(killing, deaths)
@@ -147,7 +148,8 @@ def state_of(history: Path) -> str:
     for values in csv.reader(reversed(rows)):
         row = dict(zip(names, values, strict=False))
         if row.get("Name") == "Aggregated" and len(values) == len(names):
-            rate, failed = float(row["Requests/s"] or 0), row["Total Failure Count"]
+            rate = float(row["Requests/s"] or 0)
+            failed = row["Total Failure Count"]
             return f"{row['User Count']} users, {rate:,.0f} requests/s, {failed} failed"
     return ""
 

@@ -54,7 +54,8 @@ def fill(urls: list[str], keys: int) -> None:
 @click.option("--rate", default=400, show_default=True, help="Requests a second during the backup.")
 def main(keys: int, rate: int) -> None:
     with tempfile.TemporaryDirectory() as folder, fresh_cluster() as old:
-        urls, file = list(old.urls.values()), f"{folder}/backup"
+        urls = list(old.urls.values())
+        file = f"{folder}/backup"
         fill(urls, keys)
         errors = asyncio.run(back_up(urls, file, rate))
         with fresh_cluster(5) as new, connect(urls, timeout=60) as was, connect(new.urls["n5"], timeout=60) as now:

@@ -32,7 +32,9 @@ RESTART_AFTER_S = 2.0
 """Of a node that was killed in its turn."""
 BACK_S_MAX = 60.0
 """From its start until it is ready again."""
-BEGIN_SHARE, END_SHARE, GAP_SHARE = 0.1, 0.85, 1 / 15
+BEGIN_SHARE = 0.1
+END_SHARE = 0.85
+GAP_SHARE = 1 / 15
 """Of a chaotic run: users are there before the first death, and see the last one's node come back."""
 GAP_S_MIN = 1.5
 """Between a node's return and the next death."""
@@ -63,14 +65,17 @@ class LoadCluster(LocalCluster):
             return replace(plan, environment={**plan.environment, **variables})
 
         super().__init__(map(with_settings, layout.plans(folder, plain_environment())))
-        self.base_port, self.run, self._folder = layout.base_port, runner.run, folder
+        self.base_port = layout.base_port
+        self.run = runner.run
+        self._folder = folder
 
     def kill_in_turn(self, seconds: float, say: Callable[[str], None]) -> Iterator[int]:
         """Kills one node after another, once the one before is back. To be gone on with again and again.
 
         seconds: how long the load runs. Yields how many it has killed so far. Raises ClusterFailed when one stays away.
         """
-        began_s, deaths = time.monotonic(), 0
+        began_s = time.monotonic()
+        deaths = 0
         next_s = began_s + BEGIN_SHARE * seconds
         for name in itertools.cycle(self.names):
             while time.monotonic() < next_s:
@@ -79,11 +84,13 @@ class LoadCluster(LocalCluster):
                 return
             say(f"{time.monotonic() - began_s:5.1f} s  {name} is killed (SIGKILL to {self.processes[name].pid})")
             self.run(self.kill(name))
-            deaths, died_s = deaths + 1, time.monotonic()
+            deaths = deaths + 1
+            died_s = time.monotonic()
             while time.monotonic() < died_s + RESTART_AFTER_S:
                 yield deaths
             self.run(self.start(name))
-            node, started_s = self.processes[name], time.monotonic()
+            node = self.processes[name]
+            started_s = time.monotonic()
             while (reason := self.run(node.unready_because())) is not None:
                 if node.pid is None or time.monotonic() > started_s + BACK_S_MAX:
                     raise ClusterFailed(f"{name} did not come back: {reason}{node.last_words()}")

@@ -40,7 +40,8 @@ class Application:
     """Changes, adds and deletes keys, and remembers what was acknowledged."""
 
     def __init__(self, keys: int, rate: int) -> None:
-        self._keys, self._rate = keys, rate
+        self._keys = keys
+        self._rate = rate
         self.acknowledged: dict[str, bytes | None] = {}
         self.writes = self.errors = 0
         self.is_stopping = False
@@ -68,7 +69,8 @@ class Application:
 
 async def move(old: str, new: str, application: Application) -> int:
     """The steps of docs/copy.md; the exit code of the copy."""
-    writing, began_s = asyncio.create_task(application.run(old)), time.monotonic()
+    writing = asyncio.create_task(application.run(old))
+    began_s = time.monotonic()
     command = (sys.executable, "-m", "kvstore", "copy", old, new, "--follow")
     copy = await asyncio.create_subprocess_exec(*command, stderr=PIPE, preexec_fn=dying_with(os.getpid()))
     assert copy.stderr is not None
@@ -93,7 +95,8 @@ async def move(old: str, new: str, application: Application) -> int:
 
 def compare(old: str, new: str, acknowledged: dict[str, bytes | None]) -> bool:
     """By the ordinary client, with nothing of the copy's own check."""
-    same, held = Counter[bool](), {}
+    same = Counter[bool]()
+    held = {}
     with connect(old, timeout=60) as was, connect(new, timeout=60) as now:
         sides = [
             ((one.key, one.value, one.content_type) for one in side.list("kept/", values=True)) for side in (was, now)
@@ -114,7 +117,8 @@ def main(keys: int, rate: int) -> None:
     if shutil.which("etcd") is None:
         raise click.ClickException("etcd is not installed (Debian: etcd-server)")
     with tempfile.TemporaryDirectory() as folder, fresh_cluster() as cluster, EtcdCluster(Path(folder)) as etcd:
-        old, application = ",".join(cluster.urls.values()), Application(keys, rate)
+        old = ",".join(cluster.urls.values())
+        application = Application(keys, rate)
         fill([old], keys)
         say(f"the cluster has {keys:,} keys")
         exit_code = asyncio.run(move(old, etcd.address, application))

@@ -33,7 +33,8 @@ CASES: dict[str, Call] = {
 
 
 async def _rate(client: kvstore.AsyncClient, call: Call, callers: int, seconds: float) -> float:
-    began_s, count = time.monotonic(), 0
+    began_s = time.monotonic()
+    count = 0
 
     async def keep_calling() -> None:
         nonlocal count

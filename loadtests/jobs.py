@@ -27,7 +27,10 @@ class Run:
     """One producer, a worker with a client of its own for each lane, and who kills the nodes."""
 
     def __init__(self, cluster: LoadCluster, jobs: int, workers: int, kills: int) -> None:
-        self._cluster, self._jobs, self._workers, self._kills = cluster, jobs, workers, kills
+        self._cluster = cluster
+        self._jobs = jobs
+        self._workers = workers
+        self._kills = kills
         self._handed: Counter[tuple[int, kvstore.Fence]] = Counter()
         self._began_s = self._last_job_s = time.monotonic()
 

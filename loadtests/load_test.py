@@ -30,7 +30,8 @@ from loadtests.verdict import Verdict, show
 
 DEFAULT_NODES = "http://127.0.0.1:7001,http://127.0.0.1:7002,http://127.0.0.1:7003"
 """Where `make run` listens."""
-PROFILE_S, USERS = 120.0, 60
+PROFILE_S = 120.0
+USERS = 60
 """Of a profile, where nobody says how long and how many."""
 CSV_S = 1.5
 """Locust writes its CSV files once a second; the judge's row shall be in them."""
@@ -130,7 +131,8 @@ class LoadTest:
         self.__dict__.pop("nodes", None)  # those that the last one was about
         if not self.is_worker:
             setattr(self.options, RUN, f"{self.options.key_prefix}{secrets.token_hex(4)}/")
-            self.findings, self.verdict = [], None
+            self.findings = []
+            self.verdict = None
             if not self.options.no_judge:
                 self.judge = Judge(self.addresses, self.options.run_time, self.credentials)
         self.prefix = getattr(self.options, RUN)
@@ -139,7 +141,8 @@ class LoadTest:
         """Hears the judge, and puts a row for it into Locust's own report."""
         if self.judge is None:
             return
-        finding, self.judge = self.judge.conclude(), None
+        finding = self.judge.conclude()
+        self.judge = None
         self.findings = [finding]
         error = None if finding.verdict == "held" else RuntimeError(f"{finding.verdict}: {finding.words}")
         self.environment.events.request.fire(

@@ -34,7 +34,8 @@ class Load:
     """Half puts and half gets, half strong and half eventual."""
 
     def __init__(self, session: aiohttp.ClientSession, urls: list[str]) -> None:
-        self._session, self.urls = session, urls
+        self._session = session
+        self.urls = urls
         self._took_s: list[float] = []
         self.errors: list[str] = []
 
@@ -48,7 +49,8 @@ class Load:
                 requests.create_task(self._ask(due_s))
 
     async def _ask(self, due_s: float) -> None:
-        level, body = random.choice(("strong", "eventual")), random.choice((VALUE, None))
+        level = random.choice(("strong", "eventual"))
+        body = random.choice((VALUE, None))
         url = f"{random.choice(self.urls)}/v1/kv/{level}/{random.randrange(BUSY_KEYS)}?consistency={level}"
         async with self._session.request("PUT" if body else "GET", url, data=body) as answer:
             said = await answer.text()
@@ -58,7 +60,8 @@ class Load:
 
     def p99_ms(self) -> float:
         """Since it was last asked."""
-        took_s, self._took_s = sorted(self._took_s), []
+        took_s = sorted(self._took_s)
+        self._took_s = []
         return 1000 * took_s[len(took_s) * 99 // 100] if took_s else 0.0
 
     async def quiet_p99_ms(self) -> float:
@@ -71,7 +74,8 @@ class Load:
 
 async def kvstore(url: str, *words: str) -> Any:
     """What that command shows; ends the program where it fails."""
-    command, pipe = (sys.executable, "-m", "kvstore", *words, "--endpoints", url, "-o", "json"), asyncio.subprocess.PIPE
+    command = (sys.executable, "-m", "kvstore", *words, "--endpoints", url, "-o", "json")
+    pipe = asyncio.subprocess.PIPE
     process = await asyncio.create_subprocess_exec(*command, stdout=pipe, stderr=pipe)
     out, err = await process.communicate()
     if process.returncode:
@@ -100,7 +104,8 @@ async def judge(url: str, is_over: asyncio.Event) -> None:
 
 async def measure(cluster: LocalCluster, keys: int, rate: int, verifies: bool) -> bool:
     """Prints a row for each change; whether all went well."""
-    first, is_over = cluster.urls["n1"], asyncio.Event()
+    first = cluster.urls["n1"]
+    is_over = asyncio.Event()
     await cluster.start()
     await cluster.wait_ready(["n1"])
     async with aiohttp.ClientSession() as session, asyncio.TaskGroup() as beside:
@@ -121,12 +126,15 @@ async def measure(cluster: LocalCluster, keys: int, rate: int, verifies: bool) -
             for name in names:
                 await kvstore(first, "cluster", verb, name)
             load.p99_ms()
-            began_s, errors = time.monotonic(), len(load.errors)
+            began_s = time.monotonic()
+            errors = len(load.errors)
             end = await kvstore(first, "cluster", "commit")
-            took_s, moving_ms = time.monotonic() - began_s, load.p99_ms()
+            took_s = time.monotonic() - began_s
+            moving_ms = load.p99_ms()
             load.urls += urls if verb == "join" else []
             after_ms = await load.quiet_p99_ms()
-            latencies, before_ms = f"{before_ms:.0f} : {moving_ms:.0f} : {after_ms:.0f}", after_ms
+            latencies = f"{before_ms:.0f} : {moving_ms:.0f} : {after_ms:.0f}"
+            before_ms = after_ms
             row = (", ".join(end["steps"]), f"{end['keys_copied']:,}", f"{took_s:.0f}", latencies)
             print("|", " | ".join(row), f"| {len(load.errors) - errors} |", flush=True)
         running.cancel()

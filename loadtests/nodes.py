@@ -41,7 +41,9 @@ class Nodes:
 
         turn: see RoutingTable.
         """
-        self._addresses, self._now_s, self._turn = addresses, now_s, turn
+        self._addresses = addresses
+        self._now_s = now_s
+        self._turn = turn
         self._ask = ask or partial(_overview, credentials)
         self._away_until_s: dict[str, float] = defaultdict(float)
         self._table: RoutingTable | None = None
@@ -57,7 +59,8 @@ class Nodes:
 
         When all are away, the one that has been for longest.
         """
-        now_s, first = self._now_s(), user % len(self._addresses)
+        now_s = self._now_s()
+        first = user % len(self._addresses)
         nodes = [*self._addresses[first:], *self._addresses[:first]]
         if best := self._routed(now_s, method, target, headers, waits):
             nodes.insert(0, best)

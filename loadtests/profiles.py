@@ -10,7 +10,8 @@ from collections.abc import Callable, Mapping
 Profile = Callable[[float, int], int]
 
 STEPS = 5
-SPIKE_FROM, SPIKE_TO = 0.4, 0.6
+SPIKE_FROM = 0.4
+SPIKE_TO = 0.6
 BASE_SHARE = 0.2
 """Of the peak, before and after a spike."""
 RAMP_SHARE = 0.1

@@ -41,7 +41,8 @@ class Thresholds(Section, forbid_unknown_fields=True):
 
     def of(self, name: str, profile: str) -> Limits:
         """What holds for that request in that profile: the nearer word wins."""
-        own, told = self.profiles.get(profile, Section()), {}
+        own = self.profiles.get(profile, Section())
+        told = {}
         for nearer in filter(None, (self.any, self.requests.get(name), own.any, own.requests.get(name))):
             told |= msgspec.to_builtins(nearer)
         return Limits(**told)
@@ -111,7 +112,8 @@ def judge(
     by_name: Mapping[str, Measured] = {one.name: one for one in measured}
     rows = []
     for name in dict.fromkeys([*by_name, *thresholds.named(profile, users)]):
-        limits, one = thresholds.of(name, profile), by_name.get(name) or Measured(name)
+        limits = thresholds.of(name, profile)
+        one = by_name.get(name) or Measured(name)
         rows.append(Row(one, limits, _broken(one, limits)))
     return rows
 

@@ -17,7 +17,8 @@ CONNECT_TIMEOUT_S = 2.0
 ANSWER_TIMEOUT_S = 15.0
 """Longer than a node tries (5 s unless asked for more): its own answer says more than silence."""
 LISTED = 20
-TTL_S, WAIT_S = 5, 2
+TTL_S = 5
+WAIT_S = 2
 """A lock's lease, and how long a user stands in line for it."""
 WORK_S_MAX = 0.1
 """How long a holder works, at most."""
@@ -67,7 +68,8 @@ class MixUser(KvUser):
     @task
     def draw(self) -> None:
         """One request, on keys that no other kind of users has."""
-        kind, keys = type(self).__name__, self.load_test.options.keys
+        kind = type(self).__name__
+        keys = self.load_test.options.keys
         (name,) = self.dice.choices(list(MIXES[kind]), list(MIXES[kind].values()))
         if "?prefix" in name:
             self.way.list(name, f"{self.load_test.prefix}{kind}/", LISTED)

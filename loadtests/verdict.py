@@ -16,7 +16,8 @@ from rich.text import Text
 from loadtests.judge import Finding
 from loadtests.thresholds import Row
 
-GOOD, BAD = "green", "bold red"
+GOOD = "green"
+BAD = "bold red"
 WIDTH = 120
 """Where no terminal says how wide it is."""
 
@@ -80,7 +81,8 @@ def show(verdict: Verdict) -> None:
 
 
 def _cells(row: Row) -> Iterator[Text]:
-    one, limits = row.measured, row.limits
+    one = row.measured
+    limits = row.limits
     failures_max = None if limits.failures_max is None else 100 * limits.failures_max
     for name, measured, limit in (
         ("requests_min", f"{one.requests:,}", limits.requests_min),

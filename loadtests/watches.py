@@ -30,7 +30,9 @@ class Watcher(asyncio.Protocol):
     """Does as little as it can: it shares the machine with the nodes."""
 
     def __init__(self, prefix: str, delays_s: list[float]) -> None:
-        self._prefix, self._delays_s, self._rest = prefix, delays_s, b""
+        self._prefix = prefix
+        self._delays_s = delays_s
+        self._rest = b""
         self.head: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -56,12 +58,15 @@ async def measure(cluster: LoadCluster, watchers: int, prefixes: int, puts: int,
         if not (head := await asyncio.wait_for(watcher.head, LATE_S)).startswith(b"HTTP/1.1 200"):
             raise click.ClickException(f"watcher {number:,} was refused: {head.decode()}")
 
-    before, began_s = node.memory_info().rss, time.monotonic()
+    before = node.memory_info().rss
+    began_s = time.monotonic()
     for first in range(0, watchers, AT_ONCE):
         await asyncio.gather(*map(connect, range(first, min(first + AT_ONCE, watchers))))
     each_kib = (node.memory_info().rss - before) / watchers / 1024
     click.echo(f"{watchers:,} watchers in {time.monotonic() - began_s:.1f} s, {each_kib:.1f} KiB each")
-    expected, cpu_s, began_s = 0, sum(node.cpu_times()[:2]), time.monotonic()
+    expected = 0
+    cpu_s = sum(node.cpu_times()[:2])
+    began_s = time.monotonic()
     async with (
         kvstore.connect(cluster.urls["n2"], idempotent=False) as writer,
         kvstore.connect(cluster.urls["n1"]) as reader,

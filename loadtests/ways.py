@@ -51,7 +51,9 @@ class OverHttp:
     """Each request is sent once. A lower level than was asked for is a failure."""
 
     def __init__(self, load_test: LoadTest, user: int, session: FastHttpSession) -> None:
-        self._load_test, self._user, self._session = load_test, user, session
+        self._load_test = load_test
+        self._user = user
+        self._session = session
 
     def get(self, name: str, key: str) -> Found | None:
         answer = self._ask_for_key(name, key, fine=(200, 404))
@@ -171,7 +173,9 @@ class ThroughClient:
 
     def _ask(self, name: str, call: Callable[[], Awaitable[Any]]) -> Any:
         method, _, shown = name.partition(" ")
-        began_s, result, failure = time.perf_counter(), None, None
+        began_s = time.perf_counter()
+        result = None
+        failure = None
         try:
             result = self._loop.run(partial(self._once_open, call))
             level = getattr(getattr(result, "receipt", None), "level", None)

@@ -210,7 +210,8 @@ class GroupCommit:
             if is_busy or len(self._pending.states) > QUIET_ROWS_MAX:
                 await self._until_gathered()
             self._under_way, self._pending = self._pending, Batch()
-            ticket, self.gathering = self.gathering, self.gathering + 1
+            ticket = self.gathering
+            self.gathering = self.gathering + 1
             try:
                 with self.timed:
                     await self._write_when_possible()
@@ -279,14 +280,16 @@ class GroupCommit:
         """Returns when a turn of the loop has brought no more states, or it is time. All else goes with them: where no
         state waits, that is one turn."""
         clock = asyncio.get_running_loop().time
-        latest_s, before = clock() + GATHER_S_MAX, -1
+        latest_s = clock() + GATHER_S_MAX
+        before = -1
         while before < (rows := len(self._pending.states)) < GATHER_ROWS_MAX and clock() < latest_s:
             before = rows
             await asyncio.sleep(0)
 
     def _wake(self) -> None:
         """The writer goes on in the loop's next turn, so that all that arrives in this one joins."""
-        idle, self._idle = self._idle, None
+        idle = self._idle
+        self._idle = None
         if idle is not None and not idle.done():
             idle.set_result(None)
 

@@ -119,7 +119,8 @@ def _advise(authority: Authority, made: Sequence[Issued]) -> None:
         f"\nThe authority {'is new' if authority.is_new else 'was kept'}. No node needs {authority.key}: lock it away."
     )
     for one in made:
-        cert, key = shlex.quote(str(one.cert)), shlex.quote(str(one.key))
+        cert = shlex.quote(str(one.cert))
+        key = shlex.quote(str(one.key))
         if one.hosts:
             note(f"  kvstore serve --name {one.name} --tls-cert {cert} --tls-key {key} --peer-tls-ca {ca} ...")
         else:

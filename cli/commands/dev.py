@@ -235,7 +235,8 @@ async def _overview(node: NodeProcess) -> Mapping[str, Any]:
 
 async def _revived(node: NodeProcess, after_s: float | None) -> bool:
     """Waits for the node's end, and starts it again. False when the dead shall stay dead. Raises CommandFailed."""
-    name, pid = node.plan.name, node.pid
+    name = node.plan.name
+    pid = node.pid
     how = await node.ended()
     _say(f"{name} (pid {pid}) died: {how}; it wrote last:{node.last_words() or ' nothing'}")
     if after_s is None:

@@ -114,7 +114,8 @@ def get_command(
     if is_given and not is_meant_for_a_read(choices.consistency, {} if choices.chosen_file() else os.environ):
         fence = None
     least, known = (version.strip('"') if version else None for version in (at_least, newer_than))
-    get, terms = Get(key, fence_for(choices, fence)), replace(terms_of(choices), at_least=least, newer_than=known)
+    get = Get(key, fence_for(choices, fence))
+    terms = replace(terms_of(choices), at_least=least, newer_than=known)
     found, more = _from_nodes(choices, get, terms) if choices.is_on_nodes else (_from_store(choices, get, terms), {})
     if found is None:
         raise CommandFailed(f"the value at {visible(key)!r} is no newer than {known}", ExitCode.CONDITION_FAILED)

@@ -71,9 +71,12 @@ def _health_of_store(choices: Choices) -> ExitCode:
 
 
 def _ask(endpoint: str, choices: Choices) -> tuple[int, bytes]:
-    url, own, given = urlsplit(endpoint), OwnNode(os.environ), choices.credentials
+    url = urlsplit(endpoint)
+    own = OwnNode(os.environ)
+    given = choices.credentials
     address = Address(url.hostname or "", url.port or PORTS[url.scheme])
-    tls, headers = given.context() if url.scheme == "https" else None, given.headers()
+    tls = given.context() if url.scheme == "https" else None
+    headers = given.headers()
     if address.is_loopback and own.setting("http").rpartition(":")[2] in {"", str(address.port)}:
         if not (tls and given.ca):
             tls = own.tls() or tls

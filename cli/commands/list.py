@@ -34,7 +34,8 @@ def list_command(choices: Choices, *, prefix: str, limit: int | None, values: bo
     columns = ["key", "version", "size", "content_type", "expires_in", *(["value"] if values else [])]
 
     async def work(store: Store, terms: Terms) -> None:
-        left, after = limit or sys.maxsize, None
+        left = limit or sys.maxsize
+        after = None
         with RowStream("keys", columns, choices.output) as rows:
             while left > 0:
                 page = await store.page(prefix, after, min(left, LIST_LIMIT_MAX), terms, with_values=values)
@@ -42,7 +43,8 @@ def list_command(choices: Choices, *, prefix: str, limit: int | None, values: bo
                 show_receipt(choices, page.receipt)
                 if page.next is None:
                     return
-                left, after = left - len(page.entries), page.next
+                left = left - len(page.entries)
+                after = page.next
 
     ask(choices, work)
 

@@ -25,7 +25,9 @@ UNFINISHED = (
 
 def restore_from(choices: Choices, files: Sequence[Path]) -> None:
     """Raises CommandFailed, KvstoreError."""
-    keys, endpoints = 0, choices.endpoints  # a wrong address is told before the long check
+    # a wrong address is told before the long check
+    keys = 0
+    endpoints = choices.endpoints
 
     def on_written(entries: Sequence[Entry]) -> None:
         nonlocal keys

@@ -203,7 +203,8 @@ def _convergence(overview: Mapping[str, Any]) -> dict[str, Any]:
     known = overview.get("convergence")
     if known is None:  # an older version
         return {}
-    equal, differing = known["partitions_in_sync"], known["partitions_differing"]
+    equal = known["partitions_in_sync"]
+    differing = known["partitions_differing"]
     held = equal + differing + known["partitions_unchecked"]
     age_s = known["anti_entropy_age_s"]
     return {

@@ -29,7 +29,8 @@ from kvstore.errors import KvstoreError
 from kvstore.server.tracing.request_trace import HEADER, Story, in_words
 from kvstore.values import Get, Put
 
-BAR_MIN, BAR_MAX = 10, 60
+BAR_MIN = 10
+BAR_MAX = 60
 """Columns for the whole of the request's time."""
 
 
@@ -48,9 +49,11 @@ def trace_command(choices: Choices, /, *, key: str, write: str | None) -> None:
     from kvstore.backends.cluster.older_nodes import ask_past_older  # noqa: PLC0415
     from kvstore.backends.cluster.requests import request_of  # noqa: PLC0415
 
-    terms, timeout_s = terms_of(choices), choices.timeout or TIMEOUT_S
+    terms = terms_of(choices)
+    timeout_s = choices.timeout or TIMEOUT_S
     plain = request_of(checked(Get(key) if write is None else Put(key, value_of(write, None))), terms)
-    query, headers = {**plain.query, "timeout": duration_text(timeout_s)}, {**plain.headers, HEADER: "true"}
+    query = {**plain.query, "timeout": duration_text(timeout_s)}
+    headers = {**plain.headers, HEADER: "true"}
 
     async def traced(nodes: Nodes) -> object:
         greeting = Request("GET", WHOAMI, is_timed=False)
@@ -80,7 +83,8 @@ def _show(key: str, told: object, output: str | None) -> None:
     if wants_json(output):
         show_fields({"key": key, **msgspec.to_builtins(story)}, output)
         return
-    whole, status = story.span, f"{story.status} {HTTPStatus(story.status).phrase}"
+    whole = story.span
+    status = f"{story.status} {HTTPStatus(story.status).phrase}"
     print(
         f"{whole.what} {visible(key)}, {story.consistency}, through {whole.node}: {status} in {story.took_ms:.2f} ms\n"
     )

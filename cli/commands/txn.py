@@ -46,7 +46,8 @@ def txn_command(choices: Choices, *, source: str, fence: str | None) -> None:
     A comparison has a version, exists or a value; op is get, put, delete, incr, append, touch or getset. Where one
     does not hold, nothing is changed and the exit code is 4.
     """
-    said, given = _document(source.removeprefix("@")), fence_for(choices, fence)
+    said = _document(source.removeprefix("@"))
+    given = fence_for(choices, fence)
     compare = _each("compare", said.compare, lambda members: checked_comparison(_made(Compare, members)))
     steps = [replace(step, fence=step.fence or given) for step in _each("operations", said.operations, _step)]
     only_reads = all(isinstance(step, Get) for step in steps) and choices.idempotency_key is None

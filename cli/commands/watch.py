@@ -78,7 +78,8 @@ def watch_command(
                 else:
                     print(_json(event) if wants_json(choices.output) else _line(event), flush=True)
 
-    log, warnings = logging.getLogger("kvstore.client"), _Warnings(logging.WARNING)
+    log = logging.getLogger("kvstore.client")
+    warnings = _Warnings(logging.WARNING)
     log.addHandler(warnings)
     try:
         run(follow())

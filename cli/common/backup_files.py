@@ -38,7 +38,8 @@ def checking(progress: Progress, path: Path) -> OnProgress:
 
 def described(backup: Backup) -> dict[str, object]:
     """Of one that was read to its end; warns of what it lacks."""
-    head, tail = backup.head, backup.tail
+    head = backup.head
+    tail = backup.tail
     for what in tail.lacks:
         note(f"kvstore: {backup.path.name} lacks {what}")
     changes = {"since": head.base_file.decode(errors="replace"), "deleted": tail.deleted} if head.base else {}

@@ -30,7 +30,8 @@ from kvstore.api.platforms import IS_POSIX
 from kvstore.cli.common.process_trees import kill_windows_tree, running_trees
 from kvstore.tools.local.node_process import dying_with
 
-NOT_FOUND, NOT_EXECUTABLE = 127, 126
+NOT_FOUND = 127
+NOT_EXECUTABLE = 126
 """What shells exit with when a command can't be started."""
 POLL_EVERY_S = 0.02
 """Nobody tells us when the last of a group is gone; a look costs microseconds."""
@@ -182,7 +183,8 @@ def descendants(ancestor: int) -> list[int]:
         children.setdefault(int(parent), []).append(int(entry.name))
         if state in "ZX":
             ended.add(int(entry.name))
-    found, unseen = [], [ancestor]
+    found = []
+    unseen = [ancestor]
     while unseen:
         below = children.get(unseen.pop(0), [])
         found += below

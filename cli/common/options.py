@@ -94,7 +94,8 @@ def _name_nodes(context: click.Context, _: click.Parameter, value: str | None) -
     """They win over those before the command and over the environment."""
     if value is not None:
         choices = context.ensure_object(Choices)
-        choices.named, choices.endpoints_from = value, ParameterSource.COMMANDLINE
+        choices.named = value
+        choices.endpoints_from = ParameterSource.COMMANDLINE
 
 
 _endpoints_option = click.option(
@@ -136,7 +137,8 @@ def _choose_file(context: click.Context, parameter: click.Parameter, value: str 
     source = context.get_parameter_source(parameter.name or "")
     choices = context.ensure_object(Choices)
     if value is not None and source is not None and NEARNESS[source] >= NEARNESS[choices.file_from]:
-        choices.file, choices.file_from = value, source
+        choices.file = value
+        choices.file_from = source
 
 
 _FILE: dict[str, Any] = {
@@ -155,7 +157,8 @@ class Read(click.ParamType):  # type: ignore[type-arg]  # generic from click 8.4
     """A kind of value that a function reads from its text. What its ValueError says is told as a usage error."""
 
     def __init__(self, name: str, read: Callable[[str], Any]) -> None:
-        self.name, self._read = name, read
+        self.name = name
+        self._read = read
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         """The value; one that was read already stays as it is."""

@@ -20,8 +20,10 @@ class Progress:
 
         quiet_s: what is over by then shows nothing.
         """
-        self._verb, self._things = verb, things
-        self._every_s, self._next_s = every_s, time.monotonic() + quiet_s
+        self._verb = verb
+        self._things = things
+        self._every_s = every_s
+        self._next_s = time.monotonic() + quiet_s
         self._has_told_end = True
         self._bar: Bar | None = None
         self.done = self.total = 0
@@ -56,13 +58,15 @@ class Progress:
     def show(self, text: str, done: float, total: float | None) -> None:
         """What is shown of the present state, and how much is done of a whole that may be unknown. Call it often."""
         now_s = time.monotonic()
-        is_due, is_done = now_s >= self._next_s, total is not None and done >= total
+        is_due = now_s >= self._next_s
+        is_done = total is not None and done >= total
         if self._bar is not None:
             self._bar.update(self._task, description=text, completed=done, total=total)
             if is_due:
                 self._bar.start()
         elif is_due or (is_done and not self._has_told_end):
-            self._next_s, self._has_told_end = now_s + self._every_s, is_done
+            self._next_s = now_s + self._every_s
+            self._has_told_end = is_done
             note(text)
 
     def say(self, text: str) -> None:

@@ -133,4 +133,6 @@ def known_of_the_change() -> str:
 def is_over(exit_code: int) -> None:
     """The command is over, and has said so: a signal that still comes changes nothing."""
     heed_signals()  # an event loop may have taken them
-    _now.signals, _now.exit_code, _now.known = 1, exit_code, ""
+    _now.signals = 1
+    _now.exit_code = exit_code
+    _now.known = ""

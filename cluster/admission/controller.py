@@ -73,7 +73,9 @@ class Admission:
         bytes_in_flight: Callable[[], int] = lambda: 0,
     ) -> None:
         """lag_s: how long a request lies unseen before it can begin. bytes_in_flight: of their bodies."""
-        self._target_s, self._lag_s, self._bytes_in_flight = target_s, lag_s, bytes_in_flight
+        self._target_s = target_s
+        self._lag_s = lag_s
+        self._bytes_in_flight = bytes_in_flight
         self.in_flight = 0
         self.refused = 0
         """Counted by whoever refuses."""
@@ -84,10 +86,14 @@ class Admission:
         self.bytes_limit = inf
         """How many bytes of bodies may be."""
         self._ends_s = -inf
-        self._count, self._quick, self._total_s = 0, 0, 0.0
-        self._late, self._late_total_s = 0, 0.0
+        self._count = 0
+        self._quick = 0
+        self._total_s = 0.0
+        self._late = 0
+        self._late_total_s = 0.0
         """Of this window, those whose time was up."""
-        self._in_time_s, self._seen_in_time_s = 0.0, -inf
+        self._in_time_s = 0.0
+        self._seen_in_time_s = -inf
         """What those took that were last in time, and when that was."""
         self._sampled_s = -inf
         self._settled_s = self._needed_s = -inf
@@ -141,18 +147,25 @@ class Admission:
 
     def _close(self, now_s: float) -> None:
         """The end of a window: what was seen in it."""
-        count, total_s, quick = self._count, self._total_s, self._quick
+        count = self._count
+        total_s = self._total_s
+        quick = self._quick
         if now_s - self._ends_s > STALE_S:  # nobody came: those that ended in between say nothing of now
             count = self._late = 0
         elapsed_s = now_s - self._ends_s + WINDOW_S
         self._ends_s = now_s + WINDOW_S
-        self._count, self._total_s, self._quick = 0, 0.0, 0
+        self._count = 0
+        self._total_s = 0.0
+        self._quick = 0
         if count:
-            self._in_time_s, self._seen_in_time_s = total_s / count, now_s
+            self._in_time_s = total_s / count
+            self._seen_in_time_s = now_s
         elif quick:
-            self._in_time_s, self._seen_in_time_s = 0.0, now_s
+            self._in_time_s = 0.0
+            self._seen_in_time_s = now_s
         late, late_total_s = self._late_ones(now_s)
-        count, total_s = count + late, total_s + late_total_s
+        count = count + late
+        total_s = total_s + late_total_s
         self._history.append((now_s, self.in_flight))
         while now_s - self._history[0][0] > STALE_S:
             self._history.popleft()
@@ -166,9 +179,11 @@ class Admission:
             return
         self._sampled_s = now_s
         took_s = total_s / count
-        began_s, group = now_s - took_s, GROUP
+        began_s = now_s - took_s
+        group = GROUP
         if took_s > self._target_s and self.in_flight <= COUNT_MIN:  # each takes long: few wait for one another, too
-            began_s, group = began_s + WINDOW_S, FEW
+            began_s = began_s + WINDOW_S
+            group = FEW
         then = max(self._under_way_at(began_s), group)
         self._delays.append(took_s * max(self.in_flight, group) / then + self._lag_s())
         self._expectation.seen(self._delays[-1], self.in_flight, (count + quick) / elapsed_s)
@@ -181,8 +196,10 @@ class Admission:
         may have hung on a dead peer: where others make it, they count for no more than those do, or than the target,
         and so make no standing queue of their own. Where nobody has made it for a while, they have waited for nothing.
         """
-        late, total_s = self._late, self._late_total_s
-        self._late, self._late_total_s = 0, 0.0
+        late = self._late
+        total_s = self._late_total_s
+        self._late = 0
+        self._late_total_s = 0.0
         if late and now_s - self._seen_in_time_s <= STALE_S:
             total_s = min(total_s, late * max(self._target_s, self._in_time_s))
         return late, total_s
@@ -215,7 +232,8 @@ class Admission:
 
     def _shorten(self, standing_s: float) -> None:
         """A share of what is under way makes a wait of the target; what is under way may be above the limit still."""
-        share, (count_min, bytes_min) = self._target_s / standing_s, self._least(standing_s)
+        share = self._target_s / standing_s
+        (count_min, bytes_min) = self._least(standing_s)
         self.is_short = True
         self.limit = max(count_min, min(self.in_flight, self.limit) * share)
         self.bytes_limit = max(bytes_min, min(self._bytes_in_flight(), self.bytes_limit) * share)
@@ -230,7 +248,8 @@ class Admission:
 
     def _open(self) -> None:
         self.is_short = False
-        self.limit, self.bytes_limit = float(BURST), inf
+        self.limit = float(BURST)
+        self.bytes_limit = inf
 
     def _forget(self) -> None:
         self._delays.clear()

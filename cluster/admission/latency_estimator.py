@@ -37,7 +37,8 @@ class Expectation:
 
     def seen(self, took_s: float, in_flight: int, rate: float) -> None:
         """So long it took, with so many under way now; so many ended per second."""
-        self._before_s, self._newest_s = self._newest_s or took_s, took_s
+        self._before_s = self._newest_s or took_s
+        self._newest_s = took_s
         self._reference = max(in_flight, GROUP)
         self._rate += SMOOTHING * (rate - self._rate)
         self._best_rate = max(self._best_rate * FORGETTING, self._rate)

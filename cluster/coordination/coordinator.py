@@ -80,9 +80,15 @@ class Coordinator:
         weak_writer: WeakWriter,
         primary: Primary,
     ) -> None:
-        self._context, self._replica, self._fitness = context, replica, fitness
-        self._topology, self._own_slot, self._is_readable = topology, own_slot, context.roster.is_readable
-        self._weak_writer, self._primary, self._turn = weak_writer, primary, 0
+        self._context = context
+        self._replica = replica
+        self._fitness = fitness
+        self._topology = topology
+        self._own_slot = own_slot
+        self._is_readable = context.roster.is_readable
+        self._weak_writer = weak_writer
+        self._primary = primary
+        self._turn = 0
         self._digest_reads = DigestReads(context)
         self._granted = GrantedFences(self.read, lambda: topology().majority)
         self._settling: set[bytes] = set()
@@ -93,7 +99,8 @@ class Coordinator:
 
     async def write(self, request: WriteRequest) -> WriteOutcome:
         """Writes or deletes a key as the request's level demands."""
-        began_s, left_s = self._context.clock.monotonic_s(), request.timeout_s
+        began_s = self._context.clock.monotonic_s()
+        left_s = request.timeout_s
         if request.fence is not None:
             refusal: WriteOutcome | None = self._why_not_here(request)
             refusal = refusal or await self.why_not_under(request.fence, request.key, left_s)
@@ -116,10 +123,14 @@ class Coordinator:
 
         on_outcomes is told of those that have ended, until each was told of once; maybe before this returns.
         """
-        context, first, places = self._context, requests[0], range(len(requests))
-        now_ms, deadline_s = context.ballots.now_ms(), context.clock.monotonic_s() + timeout_s
+        context = self._context
+        first = requests[0]
+        places = range(len(requests))
+        now_ms = context.ballots.now_ms()
+        deadline_s = context.clock.monotonic_s() + timeout_s
         puts = [(request.key, _put_of(request, now_ms)) for request in requests]
-        batch, to_begin = Batch(puts, first.needed, deadline_s, on_outcomes), cast(Sequence[int], places)
+        batch = Batch(puts, first.needed, deadline_s, on_outcomes)
+        to_begin = cast(Sequence[int], places)
         if self._fitness.bars:
             refusals = {at: refusal for at in places if (refusal := self._why_not_here(requests[at])) is not None}
             to_begin = [at for at in places if at not in refusals]
@@ -135,7 +146,8 @@ class Coordinator:
 
     def why_not_here(self, needed: int, *, needs_room: bool) -> NoRoom | Unavailable | None:
         """What a client is told whose write must not begin at this node, while others may take it."""
-        is_stuck, why = bool(self._fitness.bars & Bar.STUCK), self._fitness.why
+        is_stuck = bool(self._fitness.bars & Bar.STUCK)
+        why = self._fitness.why
         if (needs_room or is_stuck) and (reason := why(Bar.READ_ONLY)) is not None:
             return NoRoom(reason)
         if (reason := why(Bar.STUCK) or why(Bar.BAD_CLOCK)) is not None:
@@ -148,7 +160,8 @@ class Coordinator:
 
     def submit(self, batch: Batch, places: Sequence[int] = (0,), refused_by: tuple[int, ...] = ()) -> None:
         """The same for the changes at these places. refused_by: the nodes that surely did not take them."""
-        changes, topology = batch.changes, self._topology()
+        changes = batch.changes
+        topology = self._topology()
         if len(places) == 1:
             key, change = changes[places[0]]
             kind = topology.replicas_of(key), change_needs_room(key, change)
@@ -202,7 +215,8 @@ class Coordinator:
         """The same; on_outcome is called once, maybe before this returns."""
         topology = self._topology()
         partition = partition_of(request.key, topology.partitions)
-        slots, own = topology.replica_slots[partition], self._own_slot
+        slots = topology.replica_slots[partition]
+        own = self._own_slot
         votes = len if topology.move is None else topology.votes[partition]
         if request.needed > topology.n or (request.level is Level.STRONG and request.needed < topology.majority):
             request = replace(request, needed=fitted(request.level, topology.n, request.needed))
@@ -240,7 +254,8 @@ class Coordinator:
         self.submit_one(request.key, change, request.needed, deadline_s, set_settled)
         outcome = await settled
         if isinstance(outcome, Settled):
-            names, record = outcome.replicas, outcome.record
+            names = outcome.replicas
+            record = outcome.record
             if record is not None:
                 self._context.ballots.absorb(record.ballot)
             return change.conflict(record, names) or Found(record, len(names), names)
@@ -307,12 +322,14 @@ class Coordinator:
         """An intent that was left would else hide its value from weak reads until a strong one comes."""
         if key not in self._settling:
             self._settling.add(key)
-            majority, deadline_s = self._topology().majority, self._context.clock.monotonic_s() + SETTLE_S
+            majority = self._topology().majority
+            deadline_s = self._context.clock.monotonic_s() + SETTLE_S
             self.submit_one(key, settle(self._context), majority, deadline_s, lambda _: self._settling.discard(key))
 
     def _nearest_first(self, slots: tuple[int, ...]) -> tuple[int, ...]:
         """The live replicas: this node first if it is one, the others in turn, so that they share the reading."""
-        own, is_readable = self._own_slot, self._is_readable
+        own = self._own_slot
+        is_readable = self._is_readable
         others = [slot for slot in slots if slot != own and is_readable(slot)]
         if len(others) > 1:
             self._turn += 1
@@ -335,7 +352,10 @@ class _Reading:
         alive: tuple[int, ...],
         on_outcome: Callable[[ReadOutcome], None],
     ) -> None:
-        self._coordinator, self._topology, self._request, self._slots = coordinator, topology, request, slots
+        self._coordinator = coordinator
+        self._topology = topology
+        self._request = request
+        self._slots = slots
         self._on_outcome = on_outcome
         self.deadline_s = coordinator._context.clock.monotonic_s() + request.timeout_s
         self._alive = alive
@@ -349,8 +369,14 @@ class _Reading:
 
     def start(self) -> None:
         """Begins a conversation of its own."""
-        coordinator, topology, request, alive = self._coordinator, self._topology, self._request, self._alive
-        context, key, needed, votes = coordinator._context, request.key, request.needed, topology.votes_of(request.key)
+        coordinator = self._coordinator
+        topology = self._topology
+        request = self._request
+        alive = self._alive
+        context = coordinator._context
+        key = request.key
+        needed = request.needed
+        votes = topology.votes_of(request.key)
         first = alive[:needed]
         while votes(first) < needed:
             first = alive[: len(first) + 1]
@@ -367,7 +393,8 @@ class _Reading:
     def _ended(self, end: Agreed | Newest | NeedsSettling) -> None:
         context = self._coordinator._context
         if isinstance(end, NeedsSettling) or (isinstance(end, Agreed) and is_doubtful(context, end.record)):
-            change, majority = settle(context), self._topology.majority
+            change = settle(context)
+            majority = self._topology.majority
             context.submit(self._request.key, change, majority, self.deadline_s, self._settled)
             return
         names = self._topology.names(end.slots)

@@ -103,7 +103,10 @@ class Context:
     def __init__(
         self, transport: Transport, ballots: BallotClock, clock: Clock, random: Random, roster: Roster
     ) -> None:
-        self.transport, self.ballots, self.clock, self.random = transport, ballots, clock, random
+        self.transport = transport
+        self.ballots = ballots
+        self.clock = clock
+        self.random = random
         self.roster = roster
         self.sweeper = Sweeper(clock)
         self.submit: Submit = _nobody_proposes
@@ -140,11 +143,17 @@ class Drive(Watched):
         topology: under which it runs. votes: what replicas are counted with, unless as that says.
         """
         if topology is not None:
-            self.epoch, votes = topology.epoch, votes or topology.votes_of(key)
+            self.epoch = topology.epoch
+            votes = votes or topology.votes_of(key)
         self._votes = votes or len
-        self._context, self._key, self._steps, self._slots = context, key, steps, slots
-        self.deadline_s, self._wait_s = deadline_s, PATIENCE_S
-        self._on_end, self._on_expire = on_end, on_expire
+        self._context = context
+        self._key = key
+        self._steps = steps
+        self._slots = slots
+        self.deadline_s = deadline_s
+        self._wait_s = PATIENCE_S
+        self._on_end = on_end
+        self._on_expire = on_expire
         self._round: _Round | None = None
 
     def start(self) -> None:
@@ -230,8 +239,10 @@ class _Round:
     """The answers to one Ask."""
 
     def __init__(self, drive: Drive, ask: Ask, quorum: Quorum) -> None:
-        self.drive, self.ask = drive, ask
-        self.grant, self.grants = ask.request.grant, ask.grants
+        self.drive = drive
+        self.ask = ask
+        self.grant = ask.request.grant
+        self.grants = ask.grants
         self.quorum = quorum
         self.answers: Answers = []
 

@@ -28,7 +28,8 @@ class GrantedFences:
     """What one node knows of them."""
 
     def __init__(self, read: Read, majority: Callable[[], int]) -> None:
-        self._read, self._majority = read, majority
+        self._read = read
+        self._majority = majority
         self._granted: OrderedDict[Fence, None] = OrderedDict()
 
     async def refusal(self, fence: Fence, timeout_s: float) -> BadFence | Unavailable | Overloaded | None:

@@ -67,8 +67,10 @@ class _Kept:
     __slots__ = ("is_kept_aside", "is_sole", "origin", "partition", "size", "targets")
 
     def __init__(self, hint: Hint, partition: int) -> None:
-        self.targets, self.is_sole = hint.targets, hint.sole
-        self.partition, self.origin = partition, hint.record.origin
+        self.targets = hint.targets
+        self.is_sole = hint.sole
+        self.partition = partition
+        self.origin = hint.record.origin
         self.size = size_of(hint.key, hint.record)
         self.is_kept_aside = False
 
@@ -91,9 +93,16 @@ class Hints:
         bytes_max: int = BYTES_MAX,
     ) -> None:
         """kept_aside(): how many records wait to be merged back, and their bytes, which count with the hints'."""
-        self._context, self._engine, self._commits, self._tasks = context, engine, commits, tasks
-        self._partition_of, self._keep_aside, self._kept_aside = partition_of, keep_aside, kept_aside
-        self._topology, self._own_slot, self.bytes_max = topology, own_slot, bytes_max
+        self._context = context
+        self._engine = engine
+        self._commits = commits
+        self._tasks = tasks
+        self._partition_of = partition_of
+        self._keep_aside = keep_aside
+        self._kept_aside = kept_aside
+        self._topology = topology
+        self._own_slot = own_slot
+        self.bytes_max = bytes_max
         self._kept: dict[int, _Kept] = {}
         self._droppable: OrderedDict[int, None] = OrderedDict()
         self._waiting: dict[int, OrderedDict[int, None]] = {}
@@ -130,7 +139,8 @@ class Hints:
         if not self._make_room(size_of(key, record)):
             return False
         self._last_number += 1
-        number, hint = self._last_number, Hint(key, record, targets, sole)
+        number = self._last_number
+        hint = Hint(key, record, targets, sole)
         self._add(number, hint)
         safely(self.on_added, self._kept[number].partition, record.origin)
         ticket = self._commits.hint(number, hint)
@@ -274,7 +284,8 @@ class Hints:
             for number, hint in hints.items():
                 self._refused(number, slot, hint)
             return True
-        loop, answered = asyncio.get_running_loop(), list[asyncio.Future[bool]]()
+        loop = asyncio.get_running_loop()
+        answered = list[asyncio.Future[bool]]()
         for number, hint in hints.items():
             accept = Accept(hint.key, hint.record, NONE, yielding=True)
             answered.append(loop.create_future())

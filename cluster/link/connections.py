@@ -87,7 +87,8 @@ DRIFT_PER_MILLION_MAX = 1_000
 
 OnAnswer = Callable[[int, Answer], None]
 """Called with the peer's slot and what came: see Transport."""
-LOST_UNSENT, LOST_SENT = Lost(sent=False), Lost(sent=True)
+LOST_UNSENT = Lost(sent=False)
+LOST_SENT = Lost(sent=True)
 Decided = Callable[[str | None], None]
 """To be called with the reason to refuse a peer, or None."""
 RENEWED = "another connection has taken its place"
@@ -109,7 +110,11 @@ class Dialler:
         """on_up is called when the handshake is over, and may refuse the peer with a reason; on_heard is called with
         the slot for each frame that comes.
         """
-        self.peer, self._home, self._on_heard, self._on_up, self._on_down = peer, home, on_heard, on_up, on_down
+        self.peer = peer
+        self._home = home
+        self._on_heard = on_heard
+        self._on_up = on_up
+        self._on_down = on_down
         self._connection: _Outgoing | None = None
         self._wake = asyncio.Event()
         self._said = ""
@@ -244,7 +249,9 @@ class _Outgoing(FramedConnection):
         """only_asks: it is ready, and of no further use, once the other side has proved who it is."""
         super().__init__()
         loop = asyncio.get_running_loop()
-        self._dialler, self._home, self._only_asks = dialler, dialler._home, only_asks
+        self._dialler = dialler
+        self._home = dialler._home
+        self._only_asks = only_asks
         self.identity: Identity | None = None
         """Who is at the other end, once that is proved."""
         self._next = 0
@@ -298,7 +305,9 @@ class _Outgoing(FramedConnection):
         asyncio.get_running_loop().call_later(SILENCE_S_MAX if self._in_flight else 0, self.fail, RENEWED)
 
     def _greet(self, frame: bytes | bytearray) -> None:
-        greeting, hello, dialler = decode_greeting(frame), self._hello, self._dialler
+        greeting = decode_greeting(frame)
+        hello = self._hello
+        dialler = self._dialler
         assert hello is not None
         if isinstance(greeting, Rejected):
             dialler.refusal = greeting.reason
@@ -372,7 +381,8 @@ class _Outgoing(FramedConnection):
     def connection_lost(self, exc: Exception | None) -> None:
         self.is_ready = False
         self.fail(f"the connection ended{f': {exc}' if exc else ''}")
-        waiting, self._in_flight = self._in_flight, {}
+        waiting = self._in_flight
+        self._in_flight = {}
         loop = asyncio.get_running_loop()
         for on_answer, wait in waiting.values():
             if wait is not None:
@@ -385,10 +395,13 @@ class Listener:
 
     def __init__(self, home: Home, on_hello: Callable[[Identity, Proof, Decided], None]) -> None:
         """on_hello decides, now or later, on a peer that proved the secret."""
-        self._home, self._on_hello = home, on_hello
+        self._home = home
+        self._on_hello = on_hello
         self._connections: set[_Incoming] = set()
         self._strangers: dict[_Incoming, None] = {}
-        self._log_lines, self._logged_s, self._unlogged = float(LOG_LINES_MAX), 0.0, 0
+        self._log_lines = float(LOG_LINES_MAX)
+        self._logged_s = 0.0
+        self._unlogged = 0
         self._server: asyncio.Server | None = None
 
     async def start(self, host: str | Sequence[str], port: int) -> None:
@@ -440,7 +453,8 @@ class _Incoming(FramedConnection):
 
     def __init__(self, listener: Listener) -> None:
         super().__init__()
-        self._listener, self._home = listener, listener._home
+        self._listener = listener
+        self._home = listener._home
         self._hello: Hello | None = None
         self._mine: Identity | None = None
         self._identity: Identity | None = None
@@ -494,19 +508,22 @@ class _Incoming(FramedConnection):
         return max(0, difference - drifted)
 
     def _greet(self, frame: bytes | bytearray) -> None:
-        greeting, home = decode_greeting(frame), self._home
+        greeting = decode_greeting(frame)
+        home = self._home
         if isinstance(greeting, Hello) and self._hello is None:
             self._peer = greeting.identity.name
             self.check_certificate(self._peer)
             mine = home.identity()
-            reason, topology = mismatch(mine, greeting.identity), home.topology()
+            reason = mismatch(mine, greeting.identity)
+            topology = home.topology()
             if reason is not None and not topology.epoch and len(topology.members) == 1:
                 reason = "it was started with --join, and has not heard of its admission yet"
             if reason is None and greeting.dialled != mine.name:
                 reason = f"it dialled {greeting.dialled}, but this is {mine.name}"
             if reason is not None and greeting.dialled != ANYBODY:
                 raise ProtocolError(reason)
-            self._hello, self._mine = greeting, mine
+            self._hello = greeting
+            self._mine = mine
             self._nonce = home.random.randbytes(NONCE_BYTES)
             proof = prove(home.secret, "listener", greeting, mine, self._nonce)
             self.send_frame(encode_greeting(Welcome(mine, self._nonce, proof)))

@@ -72,7 +72,10 @@ async def _told(connection: _Knock, host: str, port: int, tls: Tls | None) -> To
 class _Knock(FramedConnection):
     def __init__(self, hello: Hello, secret: bytes, waits_at: tuple[str, int] | None) -> None:
         super().__init__()
-        self._hello, self._secret, self._waits_at, self._is_proved = hello, secret, waits_at, False
+        self._hello = hello
+        self._secret = secret
+        self._waits_at = waits_at
+        self._is_proved = False
         self.listener: Identity | None = None
         self.told: asyncio.Future[Topology | str] = asyncio.get_running_loop().create_future()
 
@@ -94,7 +97,8 @@ class _Knock(FramedConnection):
                 said = (self._hello, identity, nonce)
                 if not is_proof(proof, self._secret, "listener", *said):
                     raise ProtocolError(WRONG_SECRET)
-                self._is_proved, self.frame_bytes_max = True, FRAME_BYTES_MAX
+                self._is_proved = True
+                self.frame_bytes_max = FRAME_BYTES_MAX
                 self.send_frame(encode_greeting(Proof(prove(self._secret, "dialler", *said), peer=self._waits_at)))
             case Rejected(reason) if not self._is_proved and reason.startswith("it belongs to another cluster"):
                 # Later versions ask of who knocks only for the secret at this point.

@@ -173,7 +173,8 @@ class Home:
     def hand_on(self, requests: Requests, peer: str, age_ms: int, respond: Respond) -> None:
         """Has the requests of a frame handled; who is too far behind is refused, and given the newer topology."""
         self.hear_of(requests.topology)
-        reason, is_told = self.why_refuse(peer), False
+        reason = self.why_refuse(peer)
+        is_told = False
         for number, request in requests.items:
             topology = self.topology()
             if requests.epoch == topology.epoch:
@@ -291,5 +292,7 @@ class Outbox(Generic[Message]):
     def flush(self) -> None:
         """Sends what is queued."""
         if self._items:
-            items, self._items, self._bytes = self._items, [], 0
+            items = self._items
+            self._items = []
+            self._bytes = 0
             self._send(items)

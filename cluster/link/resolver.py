@@ -41,7 +41,8 @@ class _Name:
             lookup.set_running_or_notify_cancel()  # A caller that is cancelled must not cancel it for the others.
             threading.Thread(target=self._look_up, args=(lookup,), name=f"resolve {self._host}", daemon=True).start()
             self._lookup, self._started_s = lookup, time.monotonic()
-        last, left_s = self._last, self._started_s + FRESH_RESULT_WAIT_S - time.monotonic()
+        last = self._last
+        left_s = self._started_s + FRESH_RESULT_WAIT_S - time.monotonic()
         if last and left_s <= 0:
             return last
         result: Addresses | Exception = last

@@ -18,11 +18,16 @@ from kvstore.cluster.protocol.lock_messages import LockAcquire, LockStep
 
 LONG_S = 0.02
 """Longer waits are kept apart, so that a flood of short ones does not push them out."""
-SHORT_MAX, LONG_MAX, FRAMES_MAX = 512, 4_096, 16_384
+SHORT_MAX = 512
+LONG_MAX = 4_096
+FRAMES_MAX = 16_384
 """Some seconds of what matters under full load, in a few megabytes."""
 KEYS_BYTES_MAX = 4_096
 """A wait for more keys counts for every key."""
-COMMIT, LOAD, STALL, FORWARD = "commit to disk", "read from disk", "paused or busy", "forward"
+COMMIT = "commit to disk"
+LOAD = "read from disk"
+STALL = "paused or busy"
+FORWARD = "forward"
 HERE = -1
 """In place of a peer's slot."""
 ANY_KEY = b"\xfe"
@@ -110,7 +115,8 @@ class Recorder:
 
     def end(self, wait: Wait, now_s: float, replied_s: float | None = None) -> None:
         """It is over."""
-        wait.ended_s, wait.replied_s = now_s, replied_s
+        wait.ended_s = now_s
+        wait.replied_s = replied_s
         self._open.discard(wait)
         (self._short if now_s - wait.began_s < LONG_S else self._long).append(wait)
 

@@ -94,8 +94,10 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
 
     def __init__(self, tls: Tls, above: asyncio.Protocol) -> None:
         super().__init__()
-        self._tls, self._above = tls, above
-        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._tls = tls
+        self._above = above
+        self._incoming = ssl.MemoryBIO()
+        self._outgoing = ssl.MemoryBIO()
         self._session: ssl.SSLObject | None = None
         self._has_heard = self._is_open = self._is_plain = self._has_said_end = False
         self._pieces: list[bytes] = []
@@ -124,7 +126,8 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
             self._hand_on()
 
     def _decrypt(self, data: bytes) -> None:
-        session, incoming = self._session, self._incoming
+        session = self._session
+        incoming = self._incoming
         for begin in range(0, len(data), RECORD_BYTES):
             if session is None or self._failure is not None or self._has_said_end:
                 return
@@ -172,7 +175,9 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
             self._failed(BROKEN_OFF)
         self._tls.closed(self)
         # Neither is left to the collector of cycles, which comes rarely and does not see OpenSSL's memory.
-        above, self._above, self._session = self._above, asyncio.Protocol(), None
+        above = self._above
+        self._above = asyncio.Protocol()
+        self._session = None
         above.connection_lost(exc if self._failure is None else TlsFailed(self._failure.words))
 
     def refuse(self, failure: Failure) -> None:
@@ -185,7 +190,8 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
             asyncio.get_running_loop().call_later(LINGER_S, self._socket.abort)
 
     def _failed(self, failure: Failure) -> None:
-        self._failure, self._is_open = failure, False
+        self._failure = failure
+        self._is_open = False
         self._tls.failed(self, failure)
 
     def _flush(self) -> None:
@@ -205,7 +211,8 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
             session.write(data)
             self._socket.write(self._outgoing.read())
         else:
-            whole, records = memoryview(data), []
+            whole = memoryview(data)
+            records = []
             for begin in range(0, len(whole), RECORD_BYTES):
                 session.write(whole[begin : begin + RECORD_BYTES])
                 records.append(self._outgoing.read())

@@ -20,7 +20,8 @@ class Steps:
     """Takes these steps at the end of the turn, for all connections that were added in it."""
 
     def __init__(self, *steps: Callable[[Gathered], None]) -> None:
-        self._steps, self._loop = steps, asyncio.get_running_loop()
+        self._steps = steps
+        self._loop = asyncio.get_running_loop()
         self._layers: list[Gathered] = []
 
     def add(self, layer: Gathered) -> None:
@@ -30,7 +31,8 @@ class Steps:
         self._layers.append(layer)
 
     def _take(self) -> None:
-        layers, self._layers = self._layers, []
+        layers = self._layers
+        self._layers = []
         for step in self._steps:
             for layer in layers:
                 try:
@@ -44,7 +46,9 @@ class Gathering:
     """What the connections of one port share."""
 
     def __init__(self, tls: Tls, make_above: Callable[[], asyncio.Protocol], refusal: Callable[[bytes], bytes]) -> None:
-        self.tls, self._make_above, self.refusal = tls, make_above, refusal
+        self.tls = tls
+        self._make_above = make_above
+        self.refusal = refusal
         self.reading = Steps(Gathered._decrypt_held, Gathered._hand_on)
         self.writing = Steps(Gathered._encrypt_held, Gathered._flush)
 
@@ -58,7 +62,8 @@ class Gathered(Accepted):
 
     def __init__(self, port: Gathering, above: asyncio.Protocol) -> None:
         super().__init__(port.tls, above, port.refusal)
-        self._reading, self._writing = port.reading, port.writing
+        self._reading = port.reading
+        self._writing = port.writing
         self._received = self._to_send = b""
 
     def data_received(self, data: bytes) -> None:
@@ -98,10 +103,12 @@ class Gathered(Accepted):
         super().close()
 
     def _decrypt_held(self) -> None:
-        data, self._received = self._received, b""
+        data = self._received
+        self._received = b""
         self._decrypt(data)
 
     def _encrypt_held(self) -> None:
-        data, self._to_send = self._to_send, b""
+        data = self._to_send
+        self._to_send = b""
         if data and self._session is not None and not self._socket.is_closing():
             self._session.write(data)

@@ -54,7 +54,9 @@ class PeerTransport:
     """The transport over real sockets: a listener, and a dialler for each other member."""
 
     def __init__(self, home: Home, tasks: Tasks) -> None:
-        self.home, self._clock, self._tasks = home, home.clock, tasks
+        self.home = home
+        self._clock = home.clock
+        self._tasks = tasks
         self._diallers: dict[int, Dialler] = {}
         self._dialling: dict[int, asyncio.Task[None]] = {}
         self.detector = FailureDetector()
@@ -69,7 +71,8 @@ class PeerTransport:
 
     async def start(self, host: str | Sequence[str], port: int, slot: int) -> None:
         """Listens and begins to dial. Raises OSError when the address can't be had."""
-        self.slot, self._alive = slot, {slot}
+        self.slot = slot
+        self._alive = {slot}
         await self._listener.start(host, port)
         self.meet(self.home.topology())
         self._tasks.spawn(self._look_around_for_ever(), "look who is alive")
@@ -134,7 +137,8 @@ class PeerTransport:
     def look_around(self) -> None:
         """Works out anew who seems alive; to be called several times a heartbeat."""
         now_s = self._clock.monotonic_s()
-        is_up, is_alive = self.is_connected, self.detector.is_alive
+        is_up = self.is_connected
+        is_alive = self.detector.is_alive
         self._alive = {slot for slot in self._diallers if is_up(slot) and is_alive(slot, now_s)} | {self.slot}
 
     def is_connected(self, slot: int) -> bool:
@@ -187,7 +191,8 @@ class PeerTransport:
             self._tasks.spawn(self._look_who_it_is(dialler, identity, decided), f"look who {identity.name} is")
 
     async def _look_who_it_is(self, dialler: Dialler, identity: Identity, decided: Decided) -> None:
-        peer, found = dialler.peer, await dialler.who_answers()
+        peer = dialler.peer
+        found = await dialler.who_answers()
         reason = why_turned_away(peer.name, peer.peer, identity, found)
         decided(reason or self._let_in(dialler, identity))
 

@@ -87,8 +87,12 @@ class Keeper:
     """The locks whose keys this node is the primary of."""
 
     def __init__(self, registers: ReplicatedRegisters, tasks: Tasks) -> None:
-        self._registers, self._context, self._topology = registers, registers.context, registers.topology
-        self._tasks, self._clock, self._watch = tasks, self._context.clock, LeaseWatch(self._context.clock)
+        self._registers = registers
+        self._context = registers.context
+        self._topology = registers.topology
+        self._tasks = tasks
+        self._clock = self._context.clock
+        self._watch = LeaseWatch(self._context.clock)
         self._kept: dict[bytes, KeptLock] = {}
         self._reigns: dict[int, asyncio.Future[None]] = {}
         """Partition -> done once its desks have said who waits. Only while this node is its primary."""
@@ -276,7 +280,11 @@ class KeptLock:
     """One lock that somebody asks for: who waits, and the work on it, one piece at a time."""
 
     def __init__(self, lock: Lock, watch: LeaseWatch, keeper: Keeper, clock: Clock, tasks: Tasks) -> None:
-        self._lock, self._watch, self._keeper, self._clock, self._tasks = lock, watch, keeper, clock, tasks
+        self._lock = lock
+        self._watch = watch
+        self._keeper = keeper
+        self._clock = clock
+        self._tasks = tasks
         self.line = Line()
         self._steps: deque[Step] = deque()
         self._is_doubtful = True

@@ -76,12 +76,15 @@ class _Waiter:
     """One client that asks for a lock."""
 
     def __init__(self, waiting: Waiting, client: Client, waits: bool, now_s: float) -> None:
-        self.waiting, self.client, self.waits = waiting, client, waits
+        self.waiting = waiting
+        self.client = client
+        self.waits = waits
         self.ended: asyncio.Future[Ended | None] = asyncio.get_running_loop().create_future()
         """What became of it; None where the client has gone."""
         self.confirmed_s = now_s
         """When the client was last known to be there, before the grant."""
-        self.keeper, self.announced_s = -1, float("-inf")
+        self.keeper = -1
+        self.announced_s = float("-inf")
         """The slot of the node that has it in its line, or is being told of it, and since when."""
         self.asked = 0
         """How often a keeper was asked for it."""
@@ -95,7 +98,10 @@ class LockDesk:
     """Who waits for locks at this node, and the steps that its clients ask for."""
 
     def __init__(self, context: Context, topology: Callable[[], Topology], own_slot: int, tasks: Tasks) -> None:
-        self._context, self._topology, self._own_slot, self._tasks = context, topology, own_slot, tasks
+        self._context = context
+        self._topology = topology
+        self._own_slot = own_slot
+        self._tasks = tasks
         self._clock = context.clock
         self._waiters: dict[int, _Waiter] = {}
         self._told: OrderedDict[int, int] = OrderedDict()
@@ -163,7 +169,8 @@ class LockDesk:
 
     async def _fresh(self, waiter: _Waiter, granted: LockGranted, timeout_s: float) -> AcquireOutcome | None:
         """What its client is told of the grant; None where it is over already."""
-        key, wish = waiter.waiting.key, waiter.waiting.wish
+        key = waiter.waiting.key
+        wish = waiter.waiting.wish
         if not waiter.client.is_here:
             self._give_back(key, wish.token)
             return granted
@@ -206,7 +213,8 @@ class LockDesk:
         May be called again when that one is silent: asking twice takes no second grant, and one that comes too late
         is given back.
         """
-        key, deadline_s = waiter.waiting.key, self._clock.monotonic_s() + timeout_s
+        key = waiter.waiting.key
+        deadline_s = self._clock.monotonic_s() + timeout_s
         waiter.asked = this = waiter.asked + 1
         candidates = self._keepers(key)
         if isinstance(candidates, Unavailable):
@@ -281,7 +289,9 @@ class LockDesk:
         candidates = self._keepers(key)
         if isinstance(candidates, Unavailable):
             return candidates
-        majority, deadline_s, may_be_done = self._topology().majority, self._clock.monotonic_s() + timeout_s, False
+        majority = self._topology().majority
+        deadline_s = self._clock.monotonic_s() + timeout_s
+        may_be_done = False
         for slot in candidates:
             left_s = deadline_s - self._clock.monotonic_s()
             if left_s <= 0:
@@ -370,7 +380,8 @@ class LockDesk:
                 keepers[key] = self._context.roster.primary_of(topology.replicas_of(key))
             keeper = keepers[key]
             if keeper is not None and (keeper != waiter.keeper or now_s - waiter.announced_s >= ANNOUNCE_S):
-                waiter.keeper, waiter.announced_s = keeper, now_s
+                waiter.keeper = keeper
+                waiter.announced_s = now_s
                 due[keeper].append(waiter)
         for keeper, waiters in due.items():
             for start in range(0, len(waiters), ANNOUNCED_MAX):

@@ -54,8 +54,11 @@ class ReplicatedRegisters:
         read: Callable[[ReadRequest], Awaitable[ReadOutcome]],
     ) -> None:
         """read: the coordinator's."""
-        self.context, self.primary, self.read = context, primary, read
-        self.topology, self._own_slot = topology, own_slot
+        self.context = context
+        self.primary = primary
+        self.read = read
+        self.topology = topology
+        self._own_slot = own_slot
         self.has_retired = False
         """Whether this node stops: its changes travel then, as those of any node that is not the primary."""
 
@@ -81,7 +84,8 @@ class ReplicatedRegister:
     """One key. See Register."""
 
     def __init__(self, key: bytes, registers: ReplicatedRegisters) -> None:
-        self.key, self._registers = key, registers
+        self.key = key
+        self._registers = registers
         self._clock = registers.context.clock
 
     async def read(self, timeout_s: float) -> bytes | None:
@@ -131,7 +135,8 @@ class ReplicatedRegister:
     async def _propose(self, change: Put | Compute, deadline_s: float) -> Ended:
         """How it ended. Whoever awaits it may be cancelled; what was sent goes on."""
         ended: asyncio.Future[Ended] = asyncio.get_running_loop().create_future()
-        majority, on_outcome = self._registers.majority, partial(settle, ended)
+        majority = self._registers.majority
+        on_outcome = partial(settle, ended)
         if isinstance(change, Compute):  # its proposer is this node
             self._registers.primary.submit(batch_of_one(self.key, change, majority, deadline_s, on_outcome))
         else:

@@ -59,7 +59,9 @@ class ClusterLocks:
         read: Callable[[ReadRequest], Awaitable[ReadOutcome]],
         page: Callable[[ListRequest], Awaitable[ListOutcome]],
     ) -> None:
-        self._context, self._topology, self._page = context, topology, page
+        self._context = context
+        self._topology = topology
+        self._page = page
         self.registers = ReplicatedRegisters(context, primary, topology, own_slot, read)
         self.desk = LockDesk(context, topology, own_slot, tasks)
         self.keeper = Keeper(self.registers, tasks)

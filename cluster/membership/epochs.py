@@ -1,4 +1,5 @@
-"""Which topology follows which. Pure: that only one of them does is for cluster/rebalancing/topology_register.py to see to.
+"""Which topology follows which. Pure: that only one of them does is for cluster/rebalancing/topology_register.py to see
+to.
 
     begun ──► ADMITTING ──► JOINT ──► STREAMING ──► SWITCHED ──► DONE
                   └───────────┴───────────┴──turned back──► RETURNING ──► ABORTED
@@ -127,7 +128,8 @@ def forced(
 def _placed(
     sets: list[list[str]], members: Sequence[Member], replicas: int, joining: Collection[str], balance: bool = False
 ) -> Placement:
-    zones, slots = {one.name: one.zone for one in members}, {one.name: one.slot for one in members}
+    zones = {one.name: one.zone for one in members}
+    slots = {one.name: one.slot for one in members}
     placed = rearranged(sets, zones, replicas, joining=joining, balance=balance)
     return tuple(tuple(slots[name] for name in names) for names in placed)
 
@@ -146,7 +148,8 @@ class _Draft:
         self._before: Mapping[str, Member] = topology.by_name
         self._waiting = list(waiting)
         self._last_slot = max((*topology.by_slot, *(former.slot for former in topology.former)))
-        self.members, self.replicas = dict(topology.by_name), topology.replicas
+        self.members = dict(topology.by_name)
+        self.replicas = topology.replicas
         self.heirs: dict[str, str] = {}
 
     def take(self, step: Step) -> None:

@@ -101,7 +101,9 @@ class Roster:
     """Whom to ask for what: who seems alive, less those who said that they are unfit."""
 
     def __init__(self, is_alive: Callable[[int], bool], own_slot: int, own: Fitness) -> None:
-        self._is_alive, self._own_slot, self._own = is_alive, own_slot, own
+        self._is_alive = is_alive
+        self._own_slot = own_slot
+        self._own = own
         self._unreadable: set[int] = set()
         self._unwritable: set[int] = set()
         self.bars: dict[int, Bar] = {}
@@ -167,7 +169,8 @@ class Roster:
     def writable(self, slots: Sequence[int], needs_room: bool = True) -> list[int]:
         """Those of them that are, in order; those with a full disk last, who are the primaries of no other writes."""
         if not self._unwritable and not self._own.bars:
-            own_slot, is_alive = self._own_slot, self._is_alive
+            own_slot = self._own_slot
+            is_alive = self._is_alive
             return [slot for slot in slots if slot == own_slot or is_alive(slot)]
         found = [slot for slot in slots if self.is_writable(slot)]
         if not needs_room and len(found) < len(slots):

@@ -42,7 +42,9 @@ class Membership:
 
     def enter(self, topology: Topology) -> None:
         """From now on it is this one, which a change has made."""
-        self.topology, self._unheard, self.is_formed = topology, set(), True
+        self.topology = topology
+        self._unheard = set()
+        self.is_formed = True
 
     def admit(self, name: str, zone: str) -> str | None:
         """A peer has introduced itself and proved the secret. Gives the reason to refuse it, or None."""
@@ -108,7 +110,8 @@ def founded(known: Topology, cluster_name: str, told: Addresses, replicas: int) 
         if member.name in told
     )
     topology = Topology(cluster_id, 1, members, replicas, known.partitions)
-    n, copied = min(known.n, len(members)), topology.by_slot
+    n = min(known.n, len(members))
+    copied = topology.by_slot
     if known.is_changed:  # a later epoch than the one that a new folder forms from the same settings
         homes = tuple(tuple(slot for slot in slots if slot in copied) for slots in known.homes)
         gone = (Former(one.name, one.slot, True) for one in known.members if one.slot not in copied)

@@ -143,7 +143,8 @@ class PeerMemory:
 
     def has_news(self, slot: int) -> bool:
         """Whether the disk does not know whose folder the member has, or whether it recovers: not to be put off."""
-        memory, written = self._memories.get(slot), self._written.get(slot)
+        memory = self._memories.get(slot)
+        written = self._written.get(slot)
         if memory is None or written is None:
             return memory is not None
         is_known = written.last.incarnation == memory.last.incarnation

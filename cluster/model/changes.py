@@ -160,7 +160,9 @@ class Compute:
     def __init__(self, function: Callable[[bytes | None, int], bytes | None], now_ms: int, content_type: str) -> None:
         """now_ms: this node's clock. The function is told of the later of it and the ballot's time: a prepared ballot
         may be a minute old."""
-        self._function, self._now_ms, self._content_type = function, now_ms, content_type
+        self._function = function
+        self._now_ms = now_ms
+        self._content_type = content_type
 
     def apply(self, base: Record | None, ballot: int) -> Record | None:
         """The record to propose under this ballot, or None when the function leaves the value alone."""

@@ -147,7 +147,8 @@ class Failed(Struct, frozen=True, array_like=True, tag=2):
 
 def run(edits: Iterable[Edit], base: Record | None, version: int) -> Ran | Failed:
     """Each on what the one before has left. base: a tombstone, if it has expired. version: of what is written."""
-    record, results = base or _NOTHING, []
+    record = base or _NOTHING
+    results = []
     for place, edit in enumerate(edits):
         after = _refusal(edit, record) or _acted(edit, record, version)
         if not isinstance(after, Record):
@@ -175,7 +176,8 @@ def fits_request_log(value: bytes | None, content_type: str) -> bool:
 
 
 def _refusal(edit: Edit, record: Record) -> Conflict | Unsuitable | None:
-    fence, version = edit.fence, _version(record)
+    fence = edit.fence
+    version = _version(record)
     if fence is not None and (seen := highest_seen(record, fence)) > fence.number:
         return Conflict(version, 0, (), fence=seen)
     if not edit.condition.holds(record):
@@ -186,7 +188,8 @@ def _refusal(edit: Edit, record: Record) -> Conflict | Unsuitable | None:
 
 
 def _acted(edit: Edit, record: Record, version: int) -> Record | Unsuitable:
-    old, anew_ms = record.value, edit.ttl_ms and edit.now_ms + edit.ttl_ms
+    old = record.value
+    anew_ms = edit.ttl_ms and edit.now_ms + edit.ttl_ms
     kept_ms = anew_ms if old is None else record.expires_at_ms
 
     def written(value: bytes | None, content_type: str, expires_at_ms: int) -> Record:

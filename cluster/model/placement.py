@@ -95,7 +95,8 @@ class _Spread:
             zone = self.zones[name]
             used[zone] = used.get(zone, 0) + 1
             spare -= used[zone] > self._least[zone]
-        zones, room = self.zones, self._most if spare else self._least
+        zones = self.zones
+        room = self._most if spare else self._least
         return (name for name in candidates if used.get(zones[name], 0) < room[zones[name]] and name not in names)
 
     def fitting(self, names: Iterable[str]) -> list[str]:
@@ -158,7 +159,8 @@ class _Layout:
         """Move replicas until no move brings two nodes closer to their shares."""
         has_moved = True
         while has_moved:
-            has_moved, takers = False, set(self._held)
+            has_moved = False
+            takers = set(self._held)
             while takers:
                 has_moved |= self._serve(takers) is not None
 
@@ -193,7 +195,8 @@ class _Layout:
 
     def _passable(self, giver: str, taker: str) -> Iterator[int]:
         """The partitions in which the taker may have the giver's place. Each search goes on where the last ended."""
-        spread, held = self._spread, self._held[giver]
+        spread = self._spread
+        held = self._held[giver]
         is_within_zone = spread.zones[giver] == spread.zones[taker]
         if not is_within_zone and not (spread.has_play(giver) and spread.has_play(taker)):
             return
@@ -205,7 +208,8 @@ class _Layout:
                 yield partition
 
     def _put(self, partition: int, names: list[str]) -> None:
-        order, excess = self._emptiest_first, self._excess
+        order = self._emptiest_first
+        excess = self._excess
         for name in sorted(set(names).symmetric_difference(self.sets[partition])):
             del order[order.index(name, bisect_left(order, excess[name], key=excess.__getitem__))]
             if name in names:

@@ -32,8 +32,12 @@ class WallWatch:
         own_slot: int,
         allowed_offset_s: float,
     ) -> None:
-        self._clock, self._ballots, self._fitness = clock, ballots, fitness
-        self._topology, self._own_slot, self._allowed_offset_s = topology, own_slot, allowed_offset_s
+        self._clock = clock
+        self._ballots = ballots
+        self._fitness = fitness
+        self._topology = topology
+        self._own_slot = own_slot
+        self._allowed_offset_s = allowed_offset_s
         self._clocks = WallClocks(allowed_offset_s * 1000)
         self._judgement = Judgement(Verdict.OPEN, {}, {})
         self._refused: dict[int, str] = {}
@@ -82,7 +86,8 @@ class WallWatch:
         self._refuse(judgement)
 
     def _refuse(self, judgement: Judgement) -> None:
-        before, name_of = self._refused, self._topology().name_of
+        before = self._refused
+        name_of = self._topology().name_of
         self._refused = {
             slot: f"the wall clock of {name_of(slot)} is off: {_shown(ms)} this node's, and no majority of the "
             f"members is within {self._allowed_offset_s:g} s of it"

@@ -20,7 +20,8 @@ from kvstore.storage.group_commit import GroupCommit
 
 INTERVAL_S = 0.25
 """Between two looks."""
-NEARLY_FULL, NEARLY_FULL_INTERVAL_S = 8, 0.01
+NEARLY_FULL = 8
+NEARLY_FULL_INTERVAL_S = 0.01
 """With less free than so many times the reserve, it looks as often as that: what is written between two looks has to
 fit the reserve."""
 RECLAIMED_BYTES = 256 << 10
@@ -32,7 +33,8 @@ SHARE_MAX = 0.05
 ENOUGH = 1.25
 """Times the reserve must be free before writes are taken again, so that a disk at the edge does not flap."""
 
-STEP_BYTES, PAUSE_S = 1 << 20, 0.25
+STEP_BYTES = 1 << 20
+PAUSE_S = 0.25
 """Given back at a time where there is no hurry, 256 pages, which take some milliseconds; and the pause after it."""
 LOG_BYTES_LONG = 96 << 20
 """A log as long as this is held open by somebody who reads for a long time: without that it is emptied much earlier."""
@@ -52,13 +54,16 @@ class DiskWatch:
     def __init__(
         self, engine: Engine, commits: GroupCommit, fitness: Fitness, tasks: Tasks, reserve_bytes: int
     ) -> None:
-        self._engine, self._commits, self._fitness = engine, commits, fitness
+        self._engine = engine
+        self._commits = commits
+        self._fitness = fitness
         self._reclaiming = Reclaiming(engine, commits, tasks, NEARLY_FULL_INTERVAL_S, RECLAIMED_BYTES)
         self._is_nearly_full = False
         self.reserve_bytes = reserve_bytes
         """Below so much free room, or a twentieth of the disk if that is less, no writes are taken."""
         self._said = ""
-        self._is_log_long, self._long_looks = False, 0
+        self._is_log_long = False
+        self._long_looks = 0
         self._committed = 0
         self.free_bytes = 0
         """As they were at the last look."""
@@ -81,7 +86,8 @@ class DiskWatch:
         self._look_at_room()
 
     def _look_at_commits(self) -> None:
-        held_up_by, was_stuck = self._commits.held_up_by, bool(self._fitness.bars & Bar.STUCK)
+        held_up_by = self._commits.held_up_by
+        was_stuck = bool(self._fitness.bars & Bar.STUCK)
         if held_up_by is None:
             if was_stuck:
                 self._fitness.clear(Bar.STUCK)
@@ -91,9 +97,11 @@ class DiskWatch:
             log.error("nothing can be written to the database just now; this node is read-only", error=str(held_up_by))
 
     def _look_at_log(self) -> None:
-        size, was_long = self._engine.log_bytes(), self._is_log_long
+        size = self._engine.log_bytes()
+        was_long = self._is_log_long
         self._is_log_long = size > (LOG_BYTES_LONG // 2 if was_long else LOG_BYTES_LONG)
-        looks, self._long_looks = self._long_looks, self._long_looks + 1 if self._is_log_long else 0
+        looks = self._long_looks
+        self._long_looks = self._long_looks + 1 if self._is_log_long else 0
         if self._long_looks == LONG_LOOKS:
             log.warning(
                 "another program reads the database in one long transaction (a backup, a sqlite3 shell, DB Browser); "
@@ -102,7 +110,8 @@ class DiskWatch:
             )
         elif looks >= LONG_LOOKS and not self._is_log_long:
             log.info("the write-ahead log has been emptied", log_bytes=size)
-        committed, self._committed = self._committed, self._commits.committed
+        committed = self._committed
+        self._committed = self._commits.committed
         if self._is_log_long and committed == self._committed:  # the next write would do it, but nobody writes
             self._reclaiming.begin()
 
@@ -155,8 +164,11 @@ class Reclaiming:
     def __init__(
         self, engine: Engine, commits: GroupCommit, tasks: Tasks, pause_s: float = PAUSE_S, step_bytes: int = STEP_BYTES
     ) -> None:
-        self._engine, self._commits, self._tasks = engine, commits, tasks
-        self._pause_s, self._step_bytes = pause_s, step_bytes
+        self._engine = engine
+        self._commits = commits
+        self._tasks = tasks
+        self._pause_s = pause_s
+        self._step_bytes = step_bytes
         self._task: asyncio.Task[None] | None = None
         self._is_wanted = self._is_refused = False
 
@@ -169,7 +181,8 @@ class Reclaiming:
         """Until nothing is left to give back; a disk that is too full for it is left to the next purge."""
         try:
             while self._is_wanted:
-                self._is_wanted, is_any_left = False, True
+                self._is_wanted = False
+                is_any_left = True
                 while is_any_left:
                     await asyncio.sleep(self._pause_s)
                     is_any_left = await self._commits.alone(partial(self._engine.reclaim, self._step_bytes)) > 0

@@ -23,7 +23,8 @@ Three additions to the textbook:
 
 And one about keys that are not here:
 
-4. The floor. Where a key was deleted for good up to a ballot (cluster/repair/tombstone_gc/) its absence has that ballot as
+4. The floor. Where a key was deleted for good up to a ballot (cluster/repair/tombstone_gc/) its absence has that ballot
+as
    promise and as origin: what is as old is refused, and a weak write that is as old is superseded. A floor is no
    record: it never wins over one.
 
@@ -63,7 +64,8 @@ class Decision(msgspec.Struct, frozen=True, gc=False):
     """A weak record that was pushed out and must be kept aside."""
 
 
-PROMISED_NEXT, NOT_PROMISED_NEXT = Accepted(True), Accepted(False)
+PROMISED_NEXT = Accepted(True)
+NOT_PROMISED_NEXT = Accepted(False)
 
 
 class Acceptor:
@@ -78,7 +80,8 @@ class Acceptor:
 
     def accept(self, state: ReplicaState, message: Accept) -> Decision:
         """Grants the record when it is newer than what is here and no promise stands in its way."""
-        record, held = message.record, state.record
+        record = message.record
+        held = state.record
         if not self.is_sound(record):
             return Decision(state, Unfit("a record has no ballot, or one below its origin; the sender is at fault"))
         if held is not None and record.ballot == held.ballot:
@@ -118,9 +121,11 @@ class Acceptor:
         """
         held = state.record
         if record is None or (held is not None and held.ballot >= record.ballot):
-            kept, displaced = held, None
+            kept = held
+            displaced = None
         else:
-            kept, displaced = record, held if self.displaces(held, record) else None
+            kept = record
+            displaced = held if self.displaces(held, record) else None
         if kept is not None and record is not None and held is not None:
             kept = self.fenced(self.fenced(kept, held), record).inheriting(held).inheriting(record)
         promised = max(promised, state.promised, kept.ballot if kept is not None else NONE)
@@ -134,7 +139,8 @@ class Acceptor:
 
     def may_accept(self, state: ReplicaState, message: Accept) -> bool:
         """The rule, and the courtesy of a weak write to a strong proposer."""
-        ballot, accepted = message.record.ballot, state.record.ballot if state.record is not None else NONE
+        ballot = message.record.ballot
+        accepted = state.record.ballot if state.record is not None else NONE
         if message.yielding and state.promised > accepted:
             return False
         return ballot > accepted and ballot >= state.promised

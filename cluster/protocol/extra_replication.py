@@ -20,7 +20,11 @@ class Spread:
     """Brings one settled record to `needed` replicas. `slots` may be looked at from outside at any moment."""
 
     def __init__(self, key: bytes, record: Record, *, needed: int, majority: int, votes: Votes = len) -> None:
-        self.key, self.record, self.needed, self.majority, self._votes = key, record, needed, majority, votes
+        self.key = key
+        self.record = record
+        self.needed = needed
+        self.majority = majority
+        self._votes = votes
         self.slots: tuple[int, ...] = ()
         """The replicas known to hold the record or a later one."""
 

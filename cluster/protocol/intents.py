@@ -167,7 +167,9 @@ class Decide(Struct, frozen=True, array_like=True, tag=7):
         """An attempt that has lost is remembered for as long as it could win where all is forgotten."""
         if is_intent(base):  # a group's
             return None
-        was, number, began_ms = decision_of(base), self.attempt.number, self.attempt.began_ms
+        was = decision_of(base)
+        number = self.attempt.number
+        began_ms = self.attempt.began_ms
         until_ms = max(was.kept_until_ms, began_ms + ABORT_KEPT_MS)
         if was.verdict is not None or number in was.aborted:
             now = Decision(was.verdict, was.aborted, until_ms, was.is_needed)
@@ -198,7 +200,8 @@ class Close(Struct, frozen=True, array_like=True, tag=8):
 
 TransactionStep = Lock | Unlock | Decide | Close
 _encode = msgpack.Encoder().encode
-_decode_intent, _decode_decision = msgpack.Decoder(Intent).decode, msgpack.Decoder(Decision).decode
+_decode_intent = msgpack.Decoder(Intent).decode
+_decode_decision = msgpack.Decoder(Decision).decode
 _decode_outline = msgpack.Decoder(_IntentOutline).decode
 _NIL = Raw(_encode(None))
 

@@ -27,7 +27,11 @@ from kvstore.storage.ballot import NONE, Ballot
 from kvstore.storage.engine import ScanEntry
 from kvstore.storage.record import Record
 
-FIXED_PROTOCOL, MOVING_PROTOCOL, EDITING_PROTOCOL, INSPECTING_PROTOCOL, PRECEDENCE_PROTOCOL = 4, 5, 6, 7, 8
+FIXED_PROTOCOL = 4
+MOVING_PROTOCOL = 5
+EDITING_PROTOCOL = 6
+INSPECTING_PROTOCOL = 7
+PRECEDENCE_PROTOCOL = 8
 """Versions of all this: with fixed members; with members that change; with edits, transactions and watches; with
 snapshots, traces and statistics; with primaries that heed a transaction's precedence. Each only adds messages, and
 fields at the end of others, which older nodes pass over; its messages go only to who has said that he speaks it."""

@@ -75,7 +75,8 @@ class PreparedBallots:
 
         expired_up_to(): the time of a ballot up to this one is no longer near enough to now to be a version's.
         """
-        self.own_state, self.expired_up_to = own_state, expired_up_to
+        self.own_state = own_state
+        self.expired_up_to = expired_up_to
         self._ballots: dict[bytes, tuple[int, int, int, RequestLog | None]] = {}
         """For each key: the prepared ballot, and the ballot, the digest of the fences and the request log of its base.
         A key without a record has its floor in place of the digest."""

@@ -114,11 +114,17 @@ class Proposer:
         clock_offset_max_ms: how far the clock of who asks for the change may be ahead of ours; it is not believed more.
         above: every ballot is higher than this. floor() is the ballot up to which tombstones may have been purged.
         """
-        self.key, self.change, self.majority, self._votes = key, change, majority, votes
-        self._tick, self._prepared = tick, prepared
-        self._now_ms, self._clock_offset_max_ms = now_ms, clock_offset_max_ms
+        self.key = key
+        self.change = change
+        self.majority = majority
+        self._votes = votes
+        self._tick = tick
+        self._prepared = prepared
+        self._now_ms = now_ms
+        self._clock_offset_max_ms = clock_offset_max_ms
         self._above = change.record.origin if isinstance(change, Merge) else above
-        self._request, self._partition_floor = retries.request_of(change), floor
+        self._request = retries.request_of(change)
+        self._partition_floor = floor
         self.may_be_applied = False
         """True once an accept has carried the change, or the log has shown an earlier attempt of it."""
         self.sent: int | None = None
@@ -139,7 +145,8 @@ class Proposer:
         """
         self.may_be_applied = self._request is not None
         if not self._is_repeatable:
-            self.sent, self._sent_under = begun.record.origin, begun.record.ballot
+            self.sent = begun.record.origin
+            self._sent_under = begun.record.ballot
         ended = yield from self._ask_to_accept(begun, is_new=True)
         if ended is not None:
             return ended
@@ -158,7 +165,10 @@ class Proposer:
             prepared = self._prepared.take(self.key)
             just_promised = () if attempt else just_promised
             if prepared is not None and prepared.ballot > self._above and not self._is_renewal:
-                ballot, base, agreed = prepared.ballot, prepared.base, just_promised  # one round trip less
+                # one round trip less
+                ballot = prepared.ballot
+                base = prepared.base
+                agreed = just_promised
                 self._floor = prepared.floor
             else:
                 ballot = self._tick(self._above)
@@ -173,7 +183,8 @@ class Proposer:
                 agreed = self._agreed(promises, base)
             if self.is_uncertain(base):
                 return Uncertain(self.sent or NONE, ())
-            told, base = base, self.marked(self.as_of_now(base), ballot)
+            told = base
+            base = self.marked(self.as_of_now(base), ballot)
             if isinstance(step := self._apply_once(base, ballot), retries.Status):
                 return Uncertain(NONE, (), is_id_reused=step is retries.Status.REUSED and not self.may_be_applied)
             base, record = step
@@ -210,7 +221,8 @@ class Proposer:
             proposal = base.under(ballot, base.weak)
         elif not self._is_repeatable:
             if not self.is_own(base):  # else an earlier accept of ours may have been chosen, and nothing rules it out
-                self._sent_under, self._over = ballot, base
+                self._sent_under = ballot
+                self._over = base
             self.sent = proposal.origin
         self.may_be_applied |= record is not None and self._request is not None
         # After a merge comes the next weak write, if anything: a promise would stand in its way.

@@ -79,7 +79,9 @@ class JointQuorum(Quorum):
 
     def __init__(self, needed: int, asked: Collection[int], votes: Votes) -> None:
         super().__init__(needed, len(asked))
-        self._votes, self._possible, self._granting = votes, set(asked), set[int]()
+        self._votes = votes
+        self._possible = set(asked)
+        self._granting = set[int]()
 
     def add(self, grants: bool, slot: int = -1) -> Verdict:
         """Counts the answer of the node in that slot."""

@@ -46,7 +46,11 @@ class StrongRead:
 
     def __init__(self, key: bytes, *, majority: int, needed: int, first: tuple[int, ...], votes: Votes = len) -> None:
         """first: whom to ask first, nearest in front; at least `needed` of the key's replicas."""
-        self.key, self.majority, self.needed, self.first, self._votes = key, majority, needed, first, votes
+        self.key = key
+        self.majority = majority
+        self.needed = needed
+        self.first = first
+        self._votes = votes
         self.held: dict[int, Record | None] = {}
         """What each replica that answered in the last round holds; a value may have been left out."""
 
@@ -109,7 +113,10 @@ class WeakRead:
 
     def __init__(self, key: bytes, *, needed: int, first: tuple[int, ...], votes: Votes = len) -> None:
         """first: whom to ask before anybody else."""
-        self.key, self.needed, self.first, self._votes = key, needed, first, votes
+        self.key = key
+        self.needed = needed
+        self.first = first
+        self._votes = votes
         self.held: dict[int, Record | None] = {}
 
     def run(self) -> Generator[Ask | Pause, Answers, Newest]:

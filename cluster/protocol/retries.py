@@ -30,7 +30,8 @@ from kvstore.storage.request_log import LoggedRequest, RequestId, RequestLog
 
 KEPT_MS = 600_000
 """How long an entry stays in a short log."""
-LONG_LOG, LONG_LOG_KEPT_MS = 16, 20_000
+LONG_LOG = 16
+LONG_LOG_KEPT_MS = 20_000
 """A longer log travels with every write of a busy key, so it keeps entries only for as long as a failover can take."""
 ENTRIES_MAX = 2_048
 """Twice the number of writes that can wait at one key."""
@@ -132,7 +133,8 @@ def _appended(log: RequestLog | None, request: RequestId, result: int | bytes) -
     new = LoggedRequest(request, result)
     if log is None:
         return RequestLog((new,))
-    client, finished_below = request.client, request.finished_below
+    client = request.client
+    finished_below = request.finished_below
     entries = [entry for entry in log.entries if entry.id.number >= finished_below or entry.id.client != client]
     entries.append(new)
     kept_ms = LONG_LOG_KEPT_MS if len(entries) > LONG_LOG else KEPT_MS

@@ -1,4 +1,5 @@
-"""What a member tells of its last seconds: kvstore/server/stats/. Figures go by name, on the wire as in `GET /v1/stats`."""
+"""What a member tells of its last seconds: kvstore/server/stats/. Figures go by name, on the wire as in `GET
+/v1/stats`."""
 
 from __future__ import annotations
 

@@ -67,8 +67,14 @@ class WeakWrite:
 
         slots: those of the replicas, where votes tells them apart.
         """
-        self._horizon, self._votes, self._slots = horizon, votes, slots
-        self.key, self.record, self.needed, self.majority, self.replicas = key, record, needed, majority, replicas
+        self._horizon = horizon
+        self._votes = votes
+        self._slots = slots
+        self.key = key
+        self.record = record
+        self.needed = needed
+        self.majority = majority
+        self.replicas = replicas
         self._name_of = name_of
         self.version = record.origin
         """The version to report. A merge gives the write a new one if it orders the write after an edit."""
@@ -90,7 +96,8 @@ class WeakWrite:
 
     def run(self) -> Generator[Step, Answers, Taken | Stuck | Outrun]:
         """The whole conversation."""
-        yielding, attempt = True, 0
+        yielding = True
+        attempt = 0
         while True:
             answers = yield from self._accept(yielding)
             if self._is_enough:
@@ -128,7 +135,8 @@ class WeakWrite:
         return all(refusal.highest > self.record.ballot for refusal in refusals)
 
     def _accept(self, yielding: bool) -> Generator[Step, Answers, Answers]:
-        before, self.may_be_applied = self.may_be_applied, True
+        before = self.may_be_applied
+        self.may_be_applied = True
         accept = self.first_accept if yielding else Accept(self.key, self.record, NONE)
         answers = yield Ask(accept, self.needed, grants=self.is_taken, hedge=True, hear_out=True)
         kinds = [answer for _, answer in answers]
@@ -143,7 +151,8 @@ class WeakWrite:
         return answers
 
     def _merge(self) -> Generator[Step, Answers, Outcome]:
-        before, self.may_be_applied = self.may_be_applied, True
+        before = self.may_be_applied
+        self.may_be_applied = True
         # A Propose is sent its outcome where an Ask is sent answers.
         outcome = cast(Outcome, (yield Propose(Merge(self.record, is_pending=True), max(self.needed, self.majority))))
         if isinstance(outcome, Written | Settled):

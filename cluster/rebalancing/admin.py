@@ -28,7 +28,9 @@ CALL_S = 3.0
 """A node that waits to be admitted calls several times within this time."""
 SILENCE_S = 1.5
 """How long a member must stay silent before it is given up: one that has just started is dialled within a second."""
-WEIGH_S, WEIGHED_KEYS, WEIGHED_MIN = 3.0, 10_000, 8
+WEIGH_S = 3.0
+WEIGHED_KEYS = 10_000
+WEIGHED_MIN = 8
 """Partitions are weighed for so long, or until so many keys in so many of them make a fair sample."""
 
 
@@ -38,7 +40,10 @@ class Admin:
     def __init__(
         self, parts: Parts, register: TopologyRegister, mover: Mover, learn: Callable[[Topology], None]
     ) -> None:
-        self._parts, self._register, self._mover, self._learn = parts, register, mover, learn
+        self._parts = parts
+        self._register = register
+        self._mover = mover
+        self._learn = learn
         self._now_s = parts.context.clock.monotonic_s
         self._called_s: dict[Member, float] = {}
 
@@ -51,7 +56,8 @@ class Admin:
 
     def candidates(self) -> list[Member]:
         """The nodes that wait to be admitted."""
-        since_s, members = self._now_s() - CALL_S, self._parts.topology().by_name
+        since_s = self._now_s() - CALL_S
+        members = self._parts.topology().by_name
         waiting = [one for one, called_s in self._called_s.items() if called_s > since_s and one.name not in members]
         return sorted(waiting, key=lambda one: (one.name, one.peer))
 
@@ -151,7 +157,8 @@ class Admin:
 
     async def _weigh(self, topology: Topology, partitions: Iterable[int]) -> dict[int, Weighed]:
         """Those that are not weighed count as the mean of the others: keys lie evenly."""
-        context, weights = self._parts.context, dict[int, Weighed]()
+        context = self._parts.context
+        weights = dict[int, Weighed]()
 
         async def weigh(partition: int) -> None:
             for slot in context.roster.readable(topology.homes[partition]):
@@ -165,7 +172,8 @@ class Admin:
                     await weigh(partition)
                     if len(weights) >= WEIGHED_MIN and sum(one.keys for one in weights.values()) > WEIGHED_KEYS:
                         break
-        known, count = weights.values(), len(weights) or 1
+        known = weights.values()
+        count = len(weights) or 1
         mean = Weighed(sum(one.keys for one in known) // count, sum(one.bytes for one in known) // count)
         return dict.fromkeys(partitions, mean) | weights
 
@@ -184,7 +192,8 @@ class Admin:
         if move is None:
             return Progress("none", topology.epoch)
         reports = {} if topology.move is None else await self._mover.reports(topology)
-        count, is_moved = move.partitions or len(topology.moving), move.phase in (Phase.SWITCHED, Phase.DONE)
+        count = move.partitions or len(topology.moving)
+        is_moved = move.phase in (Phase.SWITCHED, Phase.DONE)
         shares = [1.0] * count if is_moved else readiness.shares_done(topology, reports)
         waits = (*readiness.obstacles(topology, reports), *(one.waits for one in reports.values() if one.waits))
         return Progress(
@@ -207,7 +216,8 @@ class Admin:
         while True:
             topology = await self._topology()
             is_under_way = is_under_way or topology.move is not None
-            move, wanted = topology.last_move if is_under_way else None, Cell()
+            move = topology.last_move if is_under_way else None
+            wanted = Cell()
             if move is not None and move.phase in (Phase.RETURNING, Phase.ABORTED):
                 break
             if move is not None and not move.may_abort:
@@ -231,7 +241,8 @@ class Admin:
         loss_id: only if it is still that loss.
         """
         await until(lambda: not self._dead(self._parts.topology()), SILENCE_S)
-        topology, own = await self._topology(), self._parts.slot
+        topology = await self._topology()
+        own = self._parts.slot
         try:
             reports = await self._mover.reports(topology)
         except EpochEnded:

@@ -29,7 +29,8 @@ from kvstore.storage.ballot import NONE
 from kvstore.storage.engine import Damaged, StorageError
 from kvstore.storage.record import ReplicaState
 
-LOAD_KEYS_FIRST, LOAD_KEYS_MAX = 8, 64
+LOAD_KEYS_FIRST = 8
+LOAD_KEYS_MAX = 64
 """Loaded at a time: few until it is seen that their values are small."""
 RETRY_S = 1.0
 DROPPED = "partitions_dropped"
@@ -43,14 +44,16 @@ class Holdings:
     """One replica's."""
 
     def __init__(self, parts: Parts, pace: Pace) -> None:
-        self._parts, self._pace = parts, pace
+        self._parts = parts
+        self._pace = pace
         self._reclaiming = Reclaiming(parts.engine, parts.commits, parts.tasks)
         self._dropped = int(parts.engine.facts.get(DROPPED, b"0"))
 
     async def answer(self, request: StreamRequest, respond: Respond, token: int) -> None:
         """Tells only what it can vouch for, from before it begins to read until it is through."""
         relearning = self._parts.replica.relearning
-        reason, whole_before = self._why_not(request.partition), relearning.made_whole
+        reason = self._why_not(request.partition)
+        whole_before = relearning.made_whole
         try:
             reply = await self._reply(request) if reason is None else Unfit(reason)
         except StorageError as error:
@@ -65,13 +68,17 @@ class Holdings:
         return parts.why_no_replica(partition) or parts.fitness.why_not(partition, reads=True)
 
     async def _reply(self, request: StreamRequest) -> Reply:
-        parts, partition = self._parts, request.partition
-        places, marks, whole = parts.trees.places_of(partition), parts.marks, parts.replica.partitions
+        parts = self._parts
+        partition = request.partition
+        places = parts.trees.places_of(partition)
+        marks = parts.marks
+        whole = parts.replica.partitions
         match request:
             case Survey(after=after, limit=limit):
                 await whole.caught_up()
                 page = await parts.engine.rows(*places, after, min(max(limit, 1), PAGE_ROWS_MAX))
-                floor, promise = marks.floors.get(partition, NONE), marks.promises.get(partition, NONE)
+                floor = marks.floors.get(partition, NONE)
+                promise = marks.promises.get(partition, NONE)
                 return Surveyed(page.rows, page.complete, floor, promise)
             case Fetch():
                 encoded = msgspec.msgpack.encode(await self._load(request))
@@ -89,7 +96,8 @@ class Holdings:
     async def _load(self, fetch: Fetch) -> list[ReplicaState | None]:
         """Past the cache, which is the applications'. None for what is damaged."""
         states: list[ReplicaState | None] = []
-        size, step = 0, LOAD_KEYS_FIRST
+        size = 0
+        step = LOAD_KEYS_FIRST
         while keys := fetch.keys[len(states) : len(states) + step]:
             loaded = await self._parts.engine.load(keys)
             for key in keys:
@@ -106,7 +114,8 @@ class Holdings:
 
         Not only for the room: if one of them came back here, what was deleted meanwhile would be back, too.
         """
-        parts, topology = self._parts, self._parts.topology()
+        parts = self._parts
+        topology = self._parts.topology()
         await parts.replica.partitions.caught_up()
         gone = [partition for partition in range(topology.partitions) if not topology.keeps(parts.slot, partition)]
         for partition in gone:
@@ -117,7 +126,8 @@ class Holdings:
             self._reclaiming.begin()
 
     async def _drop(self, partition: int) -> None:
-        replica, dropped = self._parts.replica, self._dropped + 1
+        replica = self._parts.replica
+        dropped = self._dropped + 1
         replica.gates.void(partition)
         while True:
             try:

@@ -66,12 +66,14 @@ def _shares(begun: Topology, move: Move, dead: Collection[int]) -> Iterator[Shar
 def _transfers(begun: Topology, move: Move, weights: Mapping[int, Weighed]) -> Iterator[Transfer]:
     ways: defaultdict[tuple[str, str], list[int]] = defaultdict(list)
     for partition in begun.moving:
-        old, new = set(begun.homes[partition]), set(move.placement[partition])
+        old = set(begun.homes[partition])
+        new = set(move.placement[partition])
         for way in zip_longest(begun.names(old - new), begun.names(new - old), fillvalue=""):
             ways[way].append(partition)
     for (source, target), partitions in sorted(ways.items()):
         known = [weights[partition] for partition in partitions if partition in weights]
-        keys, size = sum(one.keys for one in known), sum(one.bytes for one in known)
+        keys = sum(one.keys for one in known)
+        size = sum(one.bytes for one in known)
         yield Transfer(source or None, target or None, tuple(partitions), keys, size)
 
 
@@ -104,7 +106,8 @@ def _of_the_absent(before: Topology, begun: Topology, move: Move, dead: Collecti
 
 
 def _of_the_shape(before: Topology, move: Move) -> Iterator[str]:
-    n, zones = len(move.placement[0]), {member.slot: member.zone for member in move.members}
+    n = len(move.placement[0])
+    zones = {member.slot: member.zone for member in move.members}
     if n < move.replicas:
         yield f"{move.replicas} replicas are asked for, and there will be members for {n}; N rises when more join"
     if n < before.n:
@@ -121,11 +124,13 @@ def _of_the_shape(before: Topology, move: Move) -> Iterator[str]:
 
 def loss_of(before: Topology, forced: Topology, whole: Collection[int]) -> Loss:
     """What is forgotten on the way from the one to the other. whole: the members that answer and remember."""
-    move, left = forced.move, remains(before, whole)
+    move = forced.move
+    left = remains(before, whole)
     assert move is not None
     lost = tuple(one for one, slots in left.items() if not set(slots).intersection(before.homes[one]))
     behind = tuple(one for one in left if one not in lost)
-    forgotten, warnings = before.names(move.given_up), []
+    forgotten = before.names(move.given_up)
+    warnings = []
     if lost:
         warnings.append(
             f"{len(lost)} of {before.partitions} partitions have no whole copy left: "

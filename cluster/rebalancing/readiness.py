@@ -48,7 +48,8 @@ def obstacles(topology: Topology, reports: Reports) -> Iterator[str]:
     arriving = gaining(topology, move).union(move.joining)
     leaving = topology.leaving.difference(move.given_up)
     for slot in sorted(arriving | leaving):
-        name, report = topology.name_of(slot), reports.get(slot)
+        name = topology.name_of(slot)
+        report = reports.get(slot)
         if report is None:
             way_out = "recover" if move.is_forced else "abort"
             yield f"{name}: it does not answer at {topology.by_slot[slot].peer}; if it stays away, {way_out}"

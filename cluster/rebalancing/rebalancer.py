@@ -26,7 +26,8 @@ from kvstore.cluster.rebalancing.stream import Stream
 from kvstore.cluster.rebalancing.throttle import Pace
 from kvstore.cluster.rebalancing.topology_register import Cell, EpochEnded, TopologyRegister
 
-LOOK_S, IDLE_LOOK_S = 0.1, 0.5
+LOOK_S = 0.1
+IDLE_LOOK_S = 0.5
 """Between two looks at a change, and at whether there is one."""
 ANSWER_S = 2.0
 SHARING = 3
@@ -50,8 +51,13 @@ class Mover:
     ) -> None:
         """above_all(): no ballot that was given out up to now is above this one."""
         self._are_watches_behind = are_watches_behind
-        self._parts, self._register, self._pace, self._above_all = parts, register, pace, above_all
-        self._hints, self._merge_back, self._now_s = hints, merge_back, parts.context.clock.monotonic_s
+        self._parts = parts
+        self._register = register
+        self._pace = pace
+        self._above_all = above_all
+        self._hints = hints
+        self._merge_back = merge_back
+        self._now_s = parts.context.clock.monotonic_s
         self.holdings = Holdings(parts, pace)
         self._stream: Stream | None = None
         self._streaming: asyncio.Task[None] | None = None
@@ -64,10 +70,13 @@ class Mover:
 
     def entered(self) -> None:
         """Ends its work of the last epoch, if there was any, and begins that of this one."""
-        parts, move = self._parts, self._parts.topology().move
+        parts = self._parts
+        move = self._parts.topology().move
         if self._streaming is not None:
             self._streaming.cancel()
-        self._entered_s, self._stream, self._debts = self._now_s(), None, None
+        self._entered_s = self._now_s()
+        self._stream = None
+        self._debts = None
         self._pace.share = 1 / SHARING
         if move is not None and move.phase is Phase.STREAMING:
             self._pace.share = 1 / min(len(readiness.gaining(parts.topology(), move)) or SHARING, SHARING)
@@ -77,7 +86,8 @@ class Mover:
 
     def tidy_up(self) -> None:
         """Begins anew to drop what it does not hold. Who was given up for dead keeps all: it may be wanted some day."""
-        parts, topology = self._parts, self._parts.topology()
+        parts = self._parts
+        topology = self._parts.topology()
         if self._shedding is not None:
             self._shedding.cancel()
         has_handed_on = any(one.slot == parts.slot and not one.is_given_up for one in topology.former)
@@ -87,7 +97,8 @@ class Mover:
 
     def report(self, request: Report, respond: Respond, token: int) -> None:
         """Tells how far it is, once its epoch is on disk, and what it has pushed out by now."""
-        parts, topology = self._parts, self._parts.topology()
+        parts = self._parts
+        topology = self._parts.topology()
 
         def tell() -> None:
             is_same = parts.topology() is topology
@@ -96,7 +107,8 @@ class Mover:
         parts.commits.when(parts.commits.ticket, tell)
 
     def _reported(self, topology: Topology, request: Report) -> Reported:
-        parts, stream = self._parts, self._stream
+        parts = self._parts
+        stream = self._stream
         is_quiet = all(conversation.epoch >= topology.epoch for conversation in parts.context.sweeper)
         return Reported(
             fitness=parts.fitness.bars,
@@ -123,7 +135,9 @@ class Mover:
 
     async def run(self) -> None:
         """Takes the steps that are this node's to take, for ever."""
-        parts, register, was_open = self._parts, self._register, False
+        parts = self._parts
+        register = self._register
+        was_open = False
         while True:
             await asyncio.sleep(LOOK_S if parts.topology().move or register.is_forgotten else IDLE_LOOK_S)
             topology = parts.topology()
@@ -147,7 +161,8 @@ class Mover:
         is_patient = self._now_s() - self._entered_s < PATIENCE_S
         if any(readiness.obstacles(topology, reports)) or (is_patient and not readiness.is_calm(topology, reports)):
             return
-        keys, size = sum(one.keys for one in reports.values()), sum(one.bytes for one in reports.values())
+        keys = sum(one.keys for one in reports.values())
+        size = sum(one.bytes for one in reports.values())
         await self._register.change(topology, lambda _: Cell(following=advanced(topology, keys, size)))
 
     async def reports(self, topology: Topology, request: Report | None = None) -> Reports:

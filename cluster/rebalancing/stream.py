@@ -86,7 +86,10 @@ class Stream:
     """What one node streams in one epoch."""
 
     def __init__(self, parts: Parts, pace: Pace) -> None:
-        self._parts, self._pace, self._topology, self._roster = parts, pace, parts.topology(), parts.context.roster
+        self._parts = parts
+        self._pace = pace
+        self._topology = parts.topology()
+        self._roster = parts.context.roster
         noted = parts.engine.facts.get(STREAMED)
         streamed = msgspec.msgpack.decode(noted, type=Streamed) if noted else Streamed(0)
         self.streamed = streamed if streamed.epoch == self._topology.epoch else Streamed(self._topology.epoch)
@@ -136,7 +139,8 @@ class Stream:
         if end is not None:
             self.streamed.reached[partition] = end
             return
-        floor, promise = max(one.floor for one in surveys.values()), max(one.promise for one in surveys.values())
+        floor = max(one.floor for one in surveys.values())
+        promise = max(one.promise for one in surveys.values())
         if floor != NONE or promise != NONE:  # last, for records as old are refused from then on
             await self._ask_all(targets, RaiseMarks(partition, floor, promise), Done)
         self.streamed.reached.pop(partition, None)
@@ -156,7 +160,8 @@ class Stream:
 
     def suffice(self, partition: int, slots: Collection[int]) -> bool:
         """Whether these are both majorities, with all who gain the partition, and all the living who give it up."""
-        (old, new), move = map(set, self._topology.sets[partition]), self._topology.move
+        (old, new) = map(set, self._topology.sets[partition])
+        move = self._topology.move
         assert move is not None
         are_majorities = all(len(one.intersection(slots)) >= majority(len(one)) for one in (old, new))
         return are_majorities and (old ^ new).difference(move.given_up).issubset(slots)
@@ -168,7 +173,8 @@ class Stream:
         while rows:
             keys = [row.key for row in rows[: self._pace.begin()]]
             states = await self._fetch(source, Fetch(partition, keys, bytes_max))
-            accepts, size = [], 0
+            accepts = []
+            size = 0
             for row, state in zip(rows, states, strict=False):
                 if state is not None and state.record is not None and state.ballot == row.ballot:
                     accepts.append(Accept(row.key, state.record, state.promised))
@@ -206,7 +212,8 @@ class Stream:
 
     async def _ask_all(self, slots: Iterable[int], request: Request, kind: type[Granting]) -> dict[int, Granting]:
         """What each of them answers. Raises _Waits unless all grant it."""
-        asked, transport = list(slots), self._parts.context.transport
+        asked = list(slots)
+        transport = self._parts.context.transport
         answers = await asyncio.gather(*(ask(transport, slot, request, ANSWER_S) for slot in asked))
         granted: dict[int, Granting] = {}
         for slot, answer in zip(asked, answers, strict=True):
@@ -228,7 +235,8 @@ def compare(
     to_settle: list[bytes] = []
     first, *others = sorted(sources, key=lambda slot: (slot + turn) % len(sources))
     for key in {key: None for rows in sources.values() for key in rows}:
-        source, row = first, sources[first].get(key)
+        source = first
+        row = sources[first].get(key)
         for slot in others:
             other = sources[slot].get(key)
             if (
@@ -238,7 +246,8 @@ def compare(
             ):
                 row = None
             elif other.promised > row.promised:
-                source, row = slot, other
+                source = slot
+                row = other
         if row is None:
             to_settle.append(key)
         elif lacking := tuple([slot for slot, rows in targets.items() if not _covers(rows.get(key), row)]):

@@ -14,7 +14,8 @@ BYTES_PER_S = 32 << 20
 BUSY_ROWS_PER_S = 2_400
 """While applications ask, for all who work on one replica set: about a quarter of a core. More bytes a second than
 BYTES_PER_S raise it alike."""
-STEP_ROWS, BUSY_STEP_ROWS = 1_000, 32
+STEP_ROWS = 1_000
+BUSY_STEP_ROWS = 32
 """A step holds up the loops and disks that take part, the smaller one for about as long as a write takes."""
 BUSY_S = 1.0
 """How long after the last request applications count as being at work."""
@@ -24,11 +25,14 @@ class Pace:
     """One node's."""
 
     def __init__(self, clock: Clock, bytes_per_s: int) -> None:
-        self._now_s, self.bytes_per_s = clock.monotonic_s, bytes_per_s
+        self._now_s = clock.monotonic_s
+        self.bytes_per_s = bytes_per_s
         self.requests = 0
         """Counted by the node: the messages by which applications read and write."""
-        self._seen, self._busy_until_s = 0, float("-inf")
-        self._began_s, self._took_s = self._now_s(), 0.0
+        self._seen = 0
+        self._busy_until_s = float("-inf")
+        self._began_s = self._now_s()
+        self._took_s = 0.0
         self.share = 1.0
         """This node's of the rows: less where others stream from the same replicas, or drop rows beside it."""
 

@@ -59,7 +59,9 @@ class TopologyRegister:
 
     def __init__(self, parts: Parts, learn: Callable[[Topology], None]) -> None:
         """learn is told of a topology that is chosen."""
-        self._parts, self._learn, self._acceptor = parts, learn, Acceptor()
+        self._parts = parts
+        self._learn = learn
+        self._acceptor = Acceptor()
         usual = parts.context
         self._context = Context(_ToCells(usual), usual.ballots, usual.clock, usual.random, usual.roster)
         noted = parts.engine.facts.get(CELL)
@@ -80,14 +82,16 @@ class TopologyRegister:
 
     def handle(self, message: OnTopology, respond: Respond, token: int) -> None:
         """Decides; respond(token, reply) follows when that is on disk."""
-        request, commits = message.request, self._parts.commits
+        request = message.request
+        commits = self._parts.commits
         reply: Reply
         if (reason := self._why_not(request.key)) is not None:
             reply = Unfit(reason)
         elif isinstance(request, Read):
             reply = Held(self.state.record, False)
         else:
-            state, acceptor = self.state, self._acceptor
+            state = self.state
+            acceptor = self._acceptor
             decision = (
                 acceptor.prepare(state, request) if isinstance(request, Prepare) else acceptor.accept(state, request)
             )
@@ -104,7 +108,8 @@ class TopologyRegister:
         return self._parts.fitness.why_no_writes(needs_room=False)
 
     def _keep(self, state: ReplicaState) -> None:
-        self._epoch, self._state = self._parts.topology().epoch, state
+        self._epoch = self._parts.topology().epoch
+        self._state = state
         self._context.ballots.absorb(state.promised)
         self._parts.commits.set_fact(CELL, _encode((self._epoch, state)))
 
@@ -123,7 +128,8 @@ class TopologyRegister:
             after = self.changed(before, function)
             return None if after == before else _encode(after)
 
-        slots, was_sent = topology.electorate, False
+        slots = topology.electorate
+        was_sent = False
         deadline_s = self._context.clock.monotonic_s() + DECIDE_S
         while self._context.clock.monotonic_s() < deadline_s:
             proposer = self._proposer(topology, Compute(applied, 0, ""), majority(len(slots)))
@@ -151,7 +157,8 @@ class TopologyRegister:
         return cell
 
     def _proposer(self, topology: Topology, change: Compute | Settle, needed: int, above: int = NONE) -> Proposer:
-        ballots, nothing = self._context.ballots, PreparedBallots(lambda _: None)
+        ballots = self._context.ballots
+        nothing = PreparedBallots(lambda _: None)
         return Proposer(
             _key_of(topology), change, majority=needed, tick=lambda low: ballots.tick(max(low, above)), prepared=nothing
         )
@@ -183,8 +190,11 @@ class TopologyRegister:
 
     async def relearn(self, above_all: Callable[[], int]) -> None:
         """Tries a round without this member, as repair/amnesia/rounds.py does for a key. Raises EpochEnded."""
-        topology, own, roster = self._parts.topology(), self._parts.slot, self._context.roster
-        size, others = len(topology.electorate), tuple(slot for slot in topology.electorate if slot != own)
+        topology = self._parts.topology()
+        own = self._parts.slot
+        roster = self._context.roster
+        size = len(topology.electorate)
+        others = tuple(slot for slot in topology.electorate if slot != own)
         needed = size - majority(size) + 1 if own in topology.electorate else majority(size)
         if others:
             if sum(map(roster.can_move, roster.writable(others, needs_room=False))) < needed:

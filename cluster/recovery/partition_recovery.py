@@ -71,12 +71,20 @@ class Recovery:
 
     def __init__(self, parts: Parts, rounds: Rounds, on_done: Callable[[], None]) -> None:
         """on_done is called when all is learned anew and the bar has fallen."""
-        self._rounds, self._on_done = rounds, on_done
-        self._engine, self._commits = parts.engine, parts.commits
-        self._partitions, self._relearning = parts.replica.partitions, parts.replica.relearning
-        self._marks, self._trees, self._fitness = parts.marks, parts.trees, parts.fitness
-        self._ballots, self._clock, self._tasks = parts.context.ballots, parts.context.clock, parts.tasks
-        self._topology, self._parts = parts.topology, parts
+        self._rounds = rounds
+        self._on_done = on_done
+        self._engine = parts.engine
+        self._commits = parts.commits
+        self._partitions = parts.replica.partitions
+        self._relearning = parts.replica.relearning
+        self._marks = parts.marks
+        self._trees = parts.trees
+        self._fitness = parts.fitness
+        self._ballots = parts.context.ballots
+        self._clock = parts.context.clock
+        self._tasks = parts.tasks
+        self._topology = parts.topology
+        self._parts = parts
         self.progress = Progress()
         self._reason = ""
         self._heard_since: dict[int, int] = {}
@@ -116,7 +124,8 @@ class Recovery:
         self._fitness.bar(Bar.RECOVERING, self._words())
 
     def _words(self) -> str:
-        done, progress = "", self.progress
+        done = ""
+        progress = self.progress
         if progress.partitions:
             keys = progress.keys_fetched + progress.keys_settled
             done = f"; {progress.partitions_done} of {progress.partitions} partitions are done, {keys} keys taken over"
@@ -129,7 +138,8 @@ class Recovery:
         try:
             while True:
                 async with self.gate:
-                    self._round, self._must_begin_anew = NONE, False
+                    self._round = NONE
+                    self._must_begin_anew = False
                     self._bar_all()
                 waiting = sorted(self._fitness.recovering)
                 self.progress = Progress(partitions=len(waiting))
@@ -304,7 +314,8 @@ class Witness:
 
     def handle(self, request: RaisePromise | Inventory, respond: Respond, token: int) -> None:
         """Answers a replica that recovers."""
-        parts, partition = self._parts, request.partition
+        parts = self._parts
+        partition = request.partition
         reason = parts.why_no_replica(partition) or parts.fitness.why_not(partition, reads=False)
         if reason is not None:
             respond(token, Unfit(reason))
@@ -318,7 +329,8 @@ class Witness:
             parts.commits.when(ticket, partial(respond, token, PromiseRaised(floor)))
 
     async def _list(self, inventory: Inventory, respond: Respond, token: int) -> None:
-        parts, limit = self._parts, min(max(inventory.limit, 1), PAGE_ROWS_MAX)
+        parts = self._parts
+        limit = min(max(inventory.limit, 1), PAGE_ROWS_MAX)
         try:
             await parts.commits.wait(parts.commits.ticket)
             page = await parts.engine.rows(*parts.trees.places_of(inventory.partition), inventory.after, limit)

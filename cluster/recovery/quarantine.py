@@ -49,11 +49,19 @@ class Quarantine:
 
     def __init__(self, parts: Parts, rounds: Rounds, recovery: Recovery, lose_all: Callable[[str], None]) -> None:
         """lose_all(reason) sends the whole node into recovery: a row was lost, and nobody can say of which key."""
-        self._rounds, self._recovery, self._lose_all = rounds, recovery, lose_all
-        self._engine, self._commits = parts.engine, parts.commits
-        self._states, self._relearning = parts.replica.states, parts.replica.relearning
-        self._trees, self._fitness, self._tasks = parts.trees, parts.fitness, parts.tasks
-        self._topology, self._others, self._holds = parts.topology, parts.others, parts.holds
+        self._rounds = rounds
+        self._recovery = recovery
+        self._lose_all = lose_all
+        self._engine = parts.engine
+        self._commits = parts.commits
+        self._states = parts.replica.states
+        self._relearning = parts.replica.relearning
+        self._trees = parts.trees
+        self._fitness = parts.fitness
+        self._tasks = parts.tasks
+        self._topology = parts.topology
+        self._others = parts.others
+        self._holds = parts.holds
         noted = parts.engine.facts.get(QUARANTINE)
         self._noted: dict[bytes, str] = _decode(noted) if noted else {}
         self._under_way: set[bytes] = set()
@@ -134,7 +142,8 @@ class Quarantine:
 
     async def _recover(self, key: bytes) -> None:
         try:
-            partition, settled = self._trees.partition_of(key), None
+            partition = self._trees.partition_of(key)
+            settled = None
             if self._holds(partition) and (others := self._others(partition)):
                 settled = await self._rounds.settle(key, others, self._rounds.above_all(margin=False))
             if settled is None:
@@ -170,7 +179,10 @@ class Scrubbing:
         self, engine: Engine, clock: Clock, period_s: float, on_rot: Callable[[list[Rot]], Awaitable[None]]
     ) -> None:
         """on_rot is told of damaged rows, and awaited before the sweep goes on."""
-        self._engine, self._clock, self._period_s, self._on_rot = engine, clock, period_s, on_rot
+        self._engine = engine
+        self._clock = clock
+        self._period_s = period_s
+        self._on_rot = on_rot
         self.rows = 0
         """Rows looked at since the start."""
 

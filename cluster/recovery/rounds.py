@@ -45,7 +45,9 @@ class Rounds:
     """Asks the others."""
 
     def __init__(self, parts: Parts, clock_offset_max_s: float) -> None:
-        self._parts, self._context, self._topology = parts, parts.context, parts.topology
+        self._parts = parts
+        self._context = parts.context
+        self._topology = parts.topology
         self._offset_ms = int(clock_offset_max_s * 1000)
         self.seen: dict[int, int] = {}
         """The highest ballot that each peer said it knows of, by slot."""
@@ -89,7 +91,8 @@ class Rounds:
     def step_aside(self) -> None:
         """Of a copied folder, which takes weak writes before it knows whether it is old: an earlier run may have
         counted on from the same ceiling, so this one begins somewhere else."""
-        ballots, below = self._context.ballots, self._context.random.randrange
+        ballots = self._context.ballots
+        below = self._context.random.randrange
         ballots.absorb(ballot_of(unix_ms_of(ballots.highest) + below(1, ASIDE_MS_MAX), below(COUNTERS_MAX), 0))
 
     async def ask(self, slot: int, request: Request) -> Answer:
@@ -105,10 +108,12 @@ class Rounds:
             highest = self._context.ballots.tick(max(lower, above))
             return highest
 
-        topology, votes = self._topology(), self.suffice(self._parts.trees.partition_of(key))
+        topology = self._topology()
+        votes = self.suffice(self._parts.trees.partition_of(key))
         proposer = Proposer(key, SETTLE, majority=1, tick=tick, prepared=PreparedBallots(lambda _: None), votes=votes)
         ended: asyncio.Future[Chosen | Refuted | Uncertain | None] = asyncio.get_running_loop().create_future()
-        deadline_s, end = self._context.clock.monotonic_s() + SETTLE_S, partial(settle, ended)
+        deadline_s = self._context.clock.monotonic_s() + SETTLE_S
+        end = partial(settle, ended)
         Drive(self._context, key, proposer.run(), slots, deadline_s, end, partial(end, None), topology, votes).start()
         result = await ended
         return (

@@ -68,8 +68,12 @@ class Verification:
         sets: for a folder that was copied or moved since its node ran last, the replica sets that it is in. Of a write
         that it forgot only the others of one majority may have heard; so one of every such majority has to answer.
         """
-        self._own_slot, self._members, self._name_of = own_slot, members, name_of
-        self._incarnation, self._began_with, self._sets = incarnation, began_with, sets
+        self._own_slot = own_slot
+        self._members = members
+        self._name_of = name_of
+        self._incarnation = incarnation
+        self._began_with = began_with
+        self._sets = sets
         self._answered: set[int] = set()
         self._recalls: dict[int, int] = {}
         self._is_recovered = False
@@ -141,7 +145,8 @@ class Verification:
         return self._sets is not None
 
     def _are_enough(self, answered: Collection[int]) -> bool:
-        members, others = set(self._members()), set(answered) - {self._own_slot}
+        members = set(self._members())
+        others = set(answered) - {self._own_slot}
         if len(others & members) + 1 < majority(len(members)):
             return False
         sets = [set(slots) for slots in self._sets()] if self._sets is not None else []
@@ -150,11 +155,14 @@ class Verification:
     def lose(self, reason: str) -> None:
         """It is known, for this reason, that the memory is not whole."""
         if self.standing is not Standing.LOST:
-            self.standing, self.reason = Standing.LOST, reason
+            self.standing = Standing.LOST
+            self.reason = reason
 
     def recovered(self) -> None:
         """All is learned anew: what was remembered of earlier times says nothing any more."""
-        self.standing, self.reason, self._is_recovered = Standing.WHOLE, "", True
+        self.standing = Standing.WHOLE
+        self.reason = ""
+        self._is_recovered = True
 
     @property
     def question(self) -> str:

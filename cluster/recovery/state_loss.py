@@ -59,9 +59,16 @@ class Recollection:
     ) -> None:
         """on_changed is called when others should hear at once what stands against this node now; on_lost when
         it turns out to have lost its memory."""
-        engine, commits, topology = parts.engine, parts.commits, parts.topology
-        self._context, self._engine, self._commits, self._fitness = parts.context, engine, commits, parts.fitness
-        self._tasks, self._on_changed, self._on_lost = parts.tasks, on_changed, on_lost
+        engine = parts.engine
+        commits = parts.commits
+        topology = parts.topology
+        self._context = parts.context
+        self._engine = engine
+        self._commits = commits
+        self._fitness = parts.fitness
+        self._tasks = parts.tasks
+        self._on_changed = on_changed
+        self._on_lost = on_lost
         self.boot = self._new_boot()
         self._is_noting = False
         self.peers = PeerMemory(engine.facts.get(PEERS))

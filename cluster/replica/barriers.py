@@ -23,7 +23,8 @@ class _Gate:
     __slots__ = ("broken_by", "floor", "until_s")
 
     def __init__(self, floor: int, until_s: float) -> None:
-        self.floor, self.until_s = floor, until_s
+        self.floor = floor
+        self.until_s = until_s
         self.broken_by = ""
 
 

@@ -61,7 +61,8 @@ class HashTrees:
 
     def __init__(self, partitions: int, sums: Mapping[int, int]) -> None:
         """sums: those on disk, by leaf number 0..partitions*LEAVES-1; a leaf that is not there is empty."""
-        self.partitions, self._leaves_in_all = partitions, partitions * LEAVES
+        self.partitions = partitions
+        self._leaves_in_all = partitions * LEAVES
         self._sums = array("Q", bytes(8 * self._leaves_in_all))
         self._roots: dict[int, int] = {}
         """Of the partitions of which nothing has changed since somebody asked."""
@@ -86,7 +87,9 @@ class HashTrees:
 
     def exchange_all(self, changes: Iterable[tuple[int, int, int]]) -> dict[int, int]:
         """exchange() for many keys at once; gives the leaves and their sums."""
-        sums, leaves_in_all, totals = self._sums, self._leaves_in_all, {}
+        sums = self._sums
+        leaves_in_all = self._leaves_in_all
+        totals = {}
         for place, before, after in changes:
             leaf = place * leaves_in_all >> HASH_BITS
             totals[leaf] = sums[leaf] = (sums[leaf] + after - before) & MASK
@@ -150,7 +153,8 @@ def place_of(row: Row) -> Place:
 
 async def pages_of(engine: Engine, first: int, behind: int) -> AsyncIterator[Sequence[Row]]:
     """All rows of a range of the key space, some at a time; see Engine.rows. Raises StorageError."""
-    is_complete, after = False, None
+    is_complete = False
+    after = None
     while not is_complete:
         page = await engine.rows(first, behind, after, ROWS_PER_PAGE)
         yield page.rows

@@ -20,7 +20,8 @@ KEYS_PER_STEP = 4_096
 """Read at a time, and the loop is held up for a millisecond or two by each step."""
 PAUSE_S = 0.01
 """Between two steps."""
-_BYTE_SHIFT, _BIT_SHIFT = HASH_BITS - SLICE_BITS + 3, HASH_BITS - SLICE_BITS
+_BYTE_SHIFT = HASH_BITS - SLICE_BITS + 3
+_BIT_SHIFT = HASH_BITS - SLICE_BITS
 log = structlog.get_logger()
 
 

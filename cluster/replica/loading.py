@@ -34,7 +34,10 @@ class Loading:
         self, engine: Engine, states: States, tasks: Tasks, handle: Callable[[ReplicaRequest, Respond, int], None]
     ) -> None:
         """handle(request, respond, token) decides a request whose key is in memory now."""
-        self._engine, self._states, self._tasks, self._handle = engine, states, tasks, handle
+        self._engine = engine
+        self._states = states
+        self._tasks = tasks
+        self._handle = handle
         self._waiting: dict[bytes, list[Then]] = {}
         self._to_load: list[bytes] = []
         self._outdated: set[bytes] = set()
@@ -100,7 +103,8 @@ class Loading:
             self._outdated.add(key)
 
     async def _load(self) -> None:
-        keys, self._to_load = self._to_load, []
+        keys = self._to_load
+        self._to_load = []
         loaded: dict[bytes, ReplicaState | Damaged] = {}
         try:
             loaded = await self._engine.load(keys)
@@ -113,7 +117,9 @@ class Loading:
 
     def _loaded(self, key: bytes, found: ReplicaState | Damaged | None) -> None:
         """A key's state is here, or it is clear that it can't be had: those who wait are told."""
-        waiting, damaged, reason = self._waiting.pop(key), self._states.damaged, None
+        waiting = self._waiting.pop(key)
+        damaged = self._states.damaged
+        reason = None
         if key in self._outdated:
             self._outdated.discard(key)
         elif isinstance(found, ReplicaState) and key not in damaged:  # a scrub may have found more than the load

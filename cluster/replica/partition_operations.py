@@ -22,8 +22,13 @@ class WholePartitions:
     """One replica's."""
 
     def __init__(self, engine: Engine, clock: BallotClock, states: States, loading: Loading) -> None:
-        self._engine, self._clock, self._states, self._loading = engine, clock, states, loading
-        self._commits, self._trees, self._marks = states.commits, states.trees, states.marks
+        self._engine = engine
+        self._clock = clock
+        self._states = states
+        self._loading = loading
+        self._commits = states.commits
+        self._trees = states.trees
+        self._marks = states.marks
 
     def raise_promise(self, partition: int, ballot: int) -> int:
         """Promises this ballot for every key of the partition; the ticket of the commit after which it holds."""
@@ -49,7 +54,9 @@ class WholePartitions:
     async def drop(self, partition: int, limit: int) -> int:
         """Drops so many rows of a partition that nobody asks about any more; how many went. Where none is left, all
         else goes that is known of it."""
-        states, trees, commits = self._states, self._trees, self._commits
+        states = self._states
+        trees = self._trees
+        commits = self._commits
         first, behind = trees.places_of(partition)
         rows = (await self._engine.rows(first, behind, None, limit)).rows
         for row in rows:
@@ -82,7 +89,8 @@ class WholePartitions:
             await self._commits.wait(self._commits.ticket)  # what changed before is read; what changes now is touched
             first, behind = self._trees.places_of(partition)
             keys = await self._engine.purgeable(first, behind, floor, expired_before_ms)
-            ticket, gone = self.raise_floor(partition, floor), 0
+            ticket = self.raise_floor(partition, floor)
+            gone = 0
             await self._commits.wait(ticket)
             for start in range(0, len(keys), PURGE_KEYS):
                 some = await self._engine.load(keys[start : start + PURGE_KEYS])

@@ -33,7 +33,9 @@ class Entry:
     __slots__ = ("digest", "is_used", "place", "size", "state", "ticket")
 
     def __init__(self, state: ReplicaState, ticket: int, size: int, place: int) -> None:
-        self.state, self.ticket, self.size = state, ticket, size
+        self.state = state
+        self.ticket = ticket
+        self.size = size
         self.is_used = False
         """Since the hand came by."""
         self.place = place
@@ -69,7 +71,8 @@ class RecordCache:
         """Sets a key's state; ticket is the commit that will hold it."""
         entry = self._entries.get(key)
         if entry is None:
-            size, place = _size(key, state), hash_of(key)
+            size = _size(key, state)
+            place = hash_of(key)
             self._entries[key] = Entry(state, ticket, size, place)
             self.ever_held.add(place)
             self._round.append(key)
@@ -87,7 +90,9 @@ class RecordCache:
         if size != entry.size:
             self.size_bytes += size - entry.size
             entry.size = size
-        entry.state, entry.ticket, entry.digest = state, ticket, digest
+        entry.state = state
+        entry.ticket = ticket
+        entry.digest = digest
         return self.size_bytes > self._bytes_max
 
     def resized(self, entries: Iterable[tuple[bytes, Entry]]) -> bool:
@@ -121,7 +126,10 @@ class RecordCache:
 
     def shrink(self, committed: int) -> None:
         """Drops what was not used, down to the bound; never one whose commit is still under way."""
-        entries, hand, passed, waiting = self._entries, self._round, 0, 0
+        entries = self._entries
+        hand = self._round
+        passed = 0
+        waiting = 0
         while self.size_bytes > self._bytes_max and hand and waiting < PASSED_MAX:
             key = hand.popleft()
             entry = entries.get(key)

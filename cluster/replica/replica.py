@@ -75,7 +75,10 @@ class Replica:
         on_kept_aside: Callable[[bytes, Record], None],
     ) -> None:
         """on_kept_aside(key, record) is told, after it is on disk, of each weak record that was pushed out."""
-        self._fitness, self._engine, self._commits, self._clock = fitness, engine, commits, clock
+        self._fitness = fitness
+        self._engine = engine
+        self._commits = commits
+        self._clock = clock
         self._trees = trees
         self._acceptor = Acceptor()
         self.gates = Gates()
@@ -126,15 +129,19 @@ class Replica:
 
         are_loaded: whether they had to be read from disk; then none is waited for a second time.
         """
-        highest, left = 0, taken.left
+        highest = 0
+        left = taken.left
         missing: list[tuple[int, Accept]] = []
         changed: list[Changed] = []
-        bars, get = self._fitness.bars, self._cache.get
-        credible_max, decide = self._clock.credible_max, self._how_accepts_are_decided()
+        bars = self._fitness.bars
+        get = self._cache.get
+        credible_max = self._clock.credible_max
+        decide = self._how_accepts_are_decided()
         ticket = self._commits.gathering
         try:
             for place, accept in accepts:
-                key, ballot = accept.key, max(accept.record.ballot, accept.next_ballot)
+                key = accept.key
+                ballot = max(accept.record.ballot, accept.next_ballot)
                 entry = get(key)
                 if entry is None:
                     missing.append((place, accept))
@@ -148,7 +155,8 @@ class Replica:
                 before = entry.state
                 decision = decide(before, accept)
                 if decision.state is not before:  # at once: the next accept may be of the same key
-                    entry.state, entry.ticket = decision.state, ticket
+                    entry.state = decision.state
+                    entry.ticket = ticket
                     changed.append((key, entry, before.record, decision))
                 reply = decision.reply
                 if type(reply) is not Accepted:
@@ -186,9 +194,13 @@ class Replica:
         left: list[int] = []
         changed: list[Changed] = []
         bars = self._fitness.bars
-        credible_max, decide, ticket = self._clock.credible_max, self._acceptor.prepare, self._commits.gathering
+        credible_max = self._clock.credible_max
+        decide = self._acceptor.prepare
+        ticket = self._commits.gathering
         for place, prepare in enumerate(prepares):
-            key, ballot, entry = prepare.key, prepare.ballot, self._cache.get(prepare.key)
+            key = prepare.key
+            ballot = prepare.ballot
+            entry = self._cache.get(prepare.key)
             if entry is None or ballot >= credible_max or (bars and self._why_not(prepare)):
                 left.append(place)
                 continue
@@ -196,7 +208,8 @@ class Replica:
             before = entry.state
             decision = decide(before, prepare)
             if decision.state is not before:
-                entry.state, entry.ticket = decision.state, ticket
+                entry.state = decision.state
+                entry.ticket = ticket
                 changed.append((key, entry, before.record, decision))
             if is_plain_promise(decision.reply):
                 last = max(last, entry.ticket)
@@ -270,7 +283,8 @@ class Replica:
 
     def _accept_gated(self, state: ReplicaState, request: Accept) -> Decision:
         """An accept while a floor is being raised somewhere: what is as old is refused, or is the end of that."""
-        partition, ballot = self._trees.partition_of(request.key), request.record.ballot
+        partition = self._trees.partition_of(request.key)
+        ballot = request.record.ballot
         refusal = self._acceptor.sealed(state, request, self.gates.sealed(partition))
         if refusal is not None:
             return refusal

@@ -29,9 +29,15 @@ class Relearning:
     def __init__(
         self, engine: Engine, tasks: Tasks, states: States, loading: Loading, gates: Gates, acceptor: Acceptor
     ) -> None:
-        self._engine, self._tasks, self._gates, self._acceptor = engine, tasks, gates, acceptor
-        self._states, self._loading = states, loading
-        self._commits, self._trees, self._marks = states.commits, states.trees, states.marks
+        self._engine = engine
+        self._tasks = tasks
+        self._gates = gates
+        self._acceptor = acceptor
+        self._states = states
+        self._loading = loading
+        self._commits = states.commits
+        self._trees = states.trees
+        self._marks = states.marks
         self.made_whole = 0
         """How many damaged keys became sound again since the start."""
         self.changes = 0

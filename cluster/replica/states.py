@@ -35,7 +35,10 @@ class States:
         on_kept_aside: Callable[[bytes, Record], None],
     ) -> None:
         """on_kept_aside(key, record) is told, after it is on disk, of each weak record that was pushed out."""
-        self.commits, self.trees, self.marks, self._on_kept_aside = commits, trees, marks, on_kept_aside
+        self.commits = commits
+        self.trees = trees
+        self.marks = marks
+        self._on_kept_aside = on_kept_aside
         self.cache = RecordCache(cache_bytes_max)
         self.damaged: dict[bytes, str] = {}
         """Keys whose checksum did not match, and why: they take part in nothing."""
@@ -90,7 +93,8 @@ class States:
             return
         changes = []
         for key, entry, before, decision in changed:
-            was, record = entry.digest, decision.state.record
+            was = entry.digest
+            record = decision.state.record
             if record is not before and record is not None:
                 self.on_accepted(key, before, record, entry.ticket)
                 entry.digest = digest = digest_of_record(key, record)
@@ -130,7 +134,8 @@ class States:
             if self.trees.partition_of(key) == partition:
                 marked = self.marks.put_on(key, entry.state)
                 if marked is not entry.state:
-                    entry.state, entry.ticket = marked, ticket
+                    entry.state = marked
+                    entry.ticket = ticket
 
     def exclude(self, key: bytes, reason: str) -> None:
         """From now on this replica takes no part for the key: what it holds of it is damaged."""

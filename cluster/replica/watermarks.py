@@ -14,7 +14,8 @@ from collections.abc import Callable, Mapping
 from kvstore.storage.ballot import NONE
 from kvstore.storage.record import ReplicaState
 
-_FLOOR, _PROMISE = "floor/", "promise/"
+_FLOOR = "floor/"
+_PROMISE = "promise/"
 
 
 class PartitionMarks:

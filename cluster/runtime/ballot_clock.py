@@ -45,7 +45,9 @@ class BallotClock:
 
         reserve(ceiling_ms, done) puts a new ceiling on disk and then calls done.
         """
-        self._clock, self._slot, self._reserve = clock, slot, reserve
+        self._clock = clock
+        self._slot = slot
+        self._reserve = reserve
         self._offset_ms = clock.wall_ms() - int(clock.monotonic_s() * 1000)
         self._ceiling_ms = self._asked_ms = ceiling_ms
         self._last = max(ceiling_ms - EPOCH_MS, 0) * COUNTERS_MAX
@@ -125,7 +127,8 @@ class BallotClock:
         if self._asked_ms == SEALED_MS:
             return
         self._ceiling_ms = max(self._ceiling_ms, ceiling_ms)
-        waiting, self._waiting = self._waiting, []
+        waiting = self._waiting
+        self._waiting = []
         for callback in waiting:
             safely(self.when_durable, callback)
 
@@ -135,7 +138,8 @@ class BallotClock:
         No ballot above it is durable from now on, so whatever still runs stays silent.
         """
         ceiling_ms = (self._last >> COUNTER_BITS) + EPOCH_MS + 1
-        self._ceiling_ms, self._asked_ms = min(self._ceiling_ms, ceiling_ms), SEALED_MS
+        self._ceiling_ms = min(self._ceiling_ms, ceiling_ms)
+        self._asked_ms = SEALED_MS
         return ceiling_ms
 
     def follow_wall(self, allowed_offset_s: float, *, is_shared: bool = False) -> float:

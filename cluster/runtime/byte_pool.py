@@ -14,11 +14,13 @@ class Reservation:
     __slots__ = ("_pool", "size")
 
     def __init__(self, pool: BytePool, size: int) -> None:
-        self._pool, self.size = pool, size
+        self._pool = pool
+        self.size = size
 
     def release(self) -> None:
         """Return the bytes to the pool. Further calls do nothing."""
-        size, self.size = self.size, 0
+        size = self.size
+        self.size = 0
         self._pool.give_back(size)
 
 
@@ -79,7 +81,8 @@ def in_chunks(
     for key in keys:
         if chunk and (total + sizes[key] > bytes_max or len(chunk) == count_max):
             yield chunk
-            chunk, total = [], 0
+            chunk = []
+            total = 0
         chunk.append(key)
         total += sizes[key]
     if chunk:

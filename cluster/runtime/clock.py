@@ -47,7 +47,8 @@ class BentClock:
 
     def __init__(self, file: Path, straight: Clock | None = None) -> None:
         """straight: the clock to bend; the machine's unless given."""
-        self._file, self._straight = file, straight or SystemClock()
+        self._file = file
+        self._straight = straight or SystemClock()
         self._looked_s = float("-inf")
         self._offset_ms = 0
         self._garbled = ""

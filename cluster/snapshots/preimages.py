@@ -32,7 +32,8 @@ class Cut:
     """What has been written over since one moment."""
 
     def __init__(self, folder: str | None, standing: object, now_s: float) -> None:
-        self.standing, self.used_s = standing, now_s
+        self.standing = standing
+        self.used_s = now_s
         """It counts while Cuts._standing() gives the same."""
         self.resumed = asyncio.Event()
         self._file = SpooledTemporaryFile(MEMORY_BYTES_MAX, dir=folder)  # noqa: SIM115 - until close()
@@ -51,11 +52,13 @@ class Cut:
             except OSError:
                 self.standing = None
                 return
-            self._places[key], self._end = (self._end, size), self._end + size
+            self._places[key] = (self._end, size)
+            self._end = self._end + size
 
     def page_of(self, present: Scanned) -> CutPage:
         """The same keys as they were. Raises OSError."""
-        records, room = {}, SCAN_VALUE_BYTES_MAX
+        records = {}
+        room = SCAN_VALUE_BYTES_MAX
         for entry in present.entries:
             if (record := self._old(entry.key) if entry.key in self._places else entry.record) is not None:
                 records[entry.key] = record
@@ -82,7 +85,9 @@ class Cuts:
     """One replica's."""
 
     def __init__(self, parts: Parts, folder: str | None) -> None:
-        self._parts, self._folder, self._now_s = parts, folder, parts.context.clock.monotonic_s
+        self._parts = parts
+        self._folder = folder
+        self._now_s = parts.context.clock.monotonic_s
         self._cuts: dict[str, Cut] = {}
         self._keepers = parts.replica.states.keepers
         self.saved_ms = 0
@@ -94,8 +99,10 @@ class Cuts:
 
     def handle(self, request: SnapshotRequest, respond: Respond, token: int) -> None:
         """Answers another node, or this one."""
-        name, spawn = request.snapshot, self._parts.tasks.spawn
-        cut, fitness = self._cuts.get(name), self._parts.fitness
+        name = request.snapshot
+        spawn = self._parts.tasks.spawn
+        cut = self._cuts.get(name)
+        fitness = self._parts.fitness
         if isinstance(request, DropCut):
             self._drop(name)
             self.saved_ms = self._parts.context.ballots.now_ms() if request.is_saved else self.saved_ms

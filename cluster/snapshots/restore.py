@@ -34,10 +34,14 @@ from kvstore.cluster.snapshots.restore_status import RestoreStatus
 from kvstore.storage.ballot import NONE, Ballot
 from kvstore.storage.record import Number
 
-LOCKS, VOTES = state.lock_key(""), vote_key("")
-ENTRIES_MAX, REGISTERS_AT_ONCE = 1_000, 32
-STEP_S, STRAGGLERS_S = 10.0, 3.0
-MARK_RETRY_S, MARK_POLL_S = 0.2, 1.0
+LOCKS = state.lock_key("")
+VOTES = vote_key("")
+ENTRIES_MAX = 1_000
+REGISTERS_AT_ONCE = 32
+STEP_S = 10.0
+STRAGGLERS_S = 3.0
+MARK_RETRY_S = 0.2
+MARK_POLL_S = 1.0
 """How soon the mark is read again after a failed read, and while a restore is unfinished."""
 ALONE_MS = 60_000
 """So long no other backup takes the place of one whose restore has begun, and may have written nothing yet."""
@@ -77,8 +81,12 @@ class Restoring:
         send_heartbeats: Callable[[float], Awaitable[None]],
     ) -> None:
         """send_heartbeats(deadline_s) returns when the live peers have received a heartbeat from this node."""
-        self._status, self._send_heartbeats = status, send_heartbeats
-        self._parts, self._context, self._registers, self._page = parts, parts.context, registers, page
+        self._status = status
+        self._send_heartbeats = send_heartbeats
+        self._parts = parts
+        self._context = parts.context
+        self._registers = registers
+        self._page = page
         self._mark = registers.of(RESTORE_KEY)
 
     async def take(self, part: Part) -> None:
@@ -140,7 +148,8 @@ class Restoring:
         await self._send_heartbeats(self._context.clock.monotonic_s() + STEP_S)
 
     async def _begin(self, part: Part, before: Mark) -> Mark:
-        now_ms, majority = self._context.ballots.now_ms(), self._registers.majority
+        now_ms = self._context.ballots.now_ms()
+        majority = self._registers.majority
         # Locks that are free count, too: nodes remember the fences that were granted here, and would go on taking them.
         for prefix, what in ((b"", "keys"), (VOTES, "votes"), (LOCKS, "locks that have been used")):
             found = await self._page(ListRequest(prefix, None, 1, False, Level.STRONG, majority, STEP_S))
@@ -155,7 +164,8 @@ class Restoring:
                 )
         if not before.is_done and now_ms < before.began_ms + ALONE_MS:
             raise Refusal("Another backup is being restored; if that was given up, try again in a minute")
-        fence, began_ms = max(now_ms, part.fence + 1, before.fence), max(now_ms, self._status.began_ms + 1)
+        fence = max(now_ms, part.fence + 1, before.fence)
+        began_ms = max(now_ms, self._status.began_ms + 1)
         return await self._exchange(before, Mark(part.backup, fence, began_ms, False))
 
     async def _exchange(self, before: Mark, after: Mark) -> Mark:
@@ -188,7 +198,8 @@ class Restoring:
     async def _write(self, entries: Sequence[Entry], ballots: range, fence: int) -> None:
         """By accepts without a prepare, as of any put that does not depend on what is there."""
         await self._parts.ballots_durable()
-        context, topology = self._context, self._parts.topology()
+        context = self._context
+        topology = self._parts.topology()
         shares: dict[int, list[Accept]] = defaultdict(list)
         for entry, ballot in zip(entries, ballots, strict=False):
             accept = Accept(entry.key, entry.under(ballot).bearing(dict.fromkeys(entry.fences or (), fence)), NONE)

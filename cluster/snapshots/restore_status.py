@@ -47,7 +47,8 @@ class RestoreStatus:
         if state <= self.state:
             return
         was_unfinished = self.is_unfinished
-        self.state, self.is_unfinished = state, bool(state % 2)
+        self.state = state
+        self.is_unfinished = bool(state % 2)
         self._commits.set_fact(RESTORE_STATE, str(state).encode())
         if self.is_unfinished:
             log.warning("this node refuses requests for data", reason=UNFINISHED)

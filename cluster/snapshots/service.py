@@ -22,7 +22,8 @@ from kvstore.cluster.snapshots.preimages import GONE, PAUSE_S_MAX
 from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record
 
-PAUSED_STRAGGLERS_S, STRAGGLERS_S = 0.25, 2.0
+PAUSED_STRAGGLERS_S = 0.25
+STRAGGLERS_S = 2.0
 """How long a member is waited for that can be done without, while writes wait, too, and afterwards. It may have weak
 writes that no other has."""
 ANSWER_S = 15.0
@@ -47,11 +48,14 @@ class Snapshots:
     """One node's."""
 
     def __init__(self, parts: Parts) -> None:
-        self._context, self._topology = parts.context, parts.topology
+        self._context = parts.context
+        self._topology = parts.topology
 
     async def take(self) -> Snapshot:
         """Raises Refusal."""
-        name, topology, asked = self._context.random.randbytes(16).hex(), self._topology(), self._able()
+        name = self._context.random.randbytes(16).hex()
+        topology = self._topology()
+        asked = self._able()
         resumed: dict[int, Any] = {}
         try:
             paused = await self._ask(topology, asked, Pause(name, topology.epoch))
@@ -76,7 +80,8 @@ class Snapshots:
         self._tell(self._able(), DropCut(name, is_saved))
 
     def _able(self) -> set[int]:
-        protocols, is_alive = self._context.roster.protocols, self._context.transport.is_alive
+        protocols = self._context.roster.protocols
+        is_alive = self._context.transport.is_alive
         return {
             one for one in self._topology().by_slot if protocols.get(one, 0) >= INSPECTING_PROTOCOL and is_alive(one)
         }
@@ -117,7 +122,8 @@ def _record_of(key: bytes, pages: dict[int, CutPage], topology: Topology) -> Rec
     if copies.count(copies[0]) == len(copies):
         return copies[0]
     ballots = {slot: record.ballot if record else NONE for slot, record in held.items()}
-    shared, records = shared_ballot(ballots, topology.majority, topology.votes_of(key)), list(filter(None, copies))
+    shared = shared_ballot(ballots, topology.majority, topology.votes_of(key))
+    records = list(filter(None, copies))
     chosen = newest([one for one in records if shared in (None, one.ballot)])
     chosen = newest([one for one in records if one.weak and (not chosen or one.origin > chosen.value_origin)]) or chosen
     for one in records:
@@ -126,5 +132,6 @@ def _record_of(key: bytes, pages: dict[int, CutPage], topology: Topology) -> Rec
 
 
 def _are_majorities(topology: Topology, slots: Iterable[int]) -> bool:
-    heard, sets = set(slots), zip(topology.replica_slots, topology.votes, strict=True)
+    heard = set(slots)
+    sets = zip(topology.replica_slots, topology.votes, strict=True)
     return all(votes(heard.intersection(its)) >= topology.majority for its, votes in sets)

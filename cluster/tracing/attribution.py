@@ -45,7 +45,9 @@ def critical_path(waits: Sequence[Wait], keys: Keys, from_s: float, to_s: float)
         least_s = max(GIVEN_UP_S, MOST * (to_s - from_s))
         own = [wait for wait in unanswered if wait.within_s(from_s, to_s) > least_s] or own
     others = [wait for wait in waits if wait.slot == HERE and not wait.is_for(keys)]
-    path, ended, at_s = set(), list(own), to_s
+    path = set()
+    ended = list(own)
+    at_s = to_s
     while at_s > from_s:
         while ended and (ended[-1].ended_s > at_s or ended[-1] in path):
             ended.pop()
@@ -114,7 +116,8 @@ def walk(span: Span, depth: int = 0) -> Iterator[tuple[int, Span]]:
 
 def moved(span: Span, by_ms: float) -> Span:
     """The same so much later, to the microsecond."""
-    start_ms, end_ms = round(span.start_ms + by_ms, 3), round(span.end_ms + by_ms, 3)
+    start_ms = round(span.start_ms + by_ms, 3)
+    end_ms = round(span.end_ms + by_ms, 3)
     return replace(span, start_ms=start_ms, end_ms=end_ms, spans=tuple(moved(one, by_ms) for one in span.spans))
 
 

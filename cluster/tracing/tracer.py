@@ -33,7 +33,10 @@ class Tracer:
     """One node's. Its spans are in milliseconds of this node's monotonic clock."""
 
     def __init__(self, context: Context, recorder: Recorder, topology: Callable[[], Topology], own_slot: int) -> None:
-        self._context, self._recorder, self._topology, self._own_slot = context, recorder, topology, own_slot
+        self._context = context
+        self._recorder = recorder
+        self._topology = topology
+        self._own_slot = own_slot
         self._now_s = context.clock.monotonic_s
 
     def stalled(self, for_s: float) -> None:
@@ -97,7 +100,8 @@ class Tracer:
 
     async def _span(self, wait: Wait, keys: Keys, budget_s: float) -> Span:
         part = None if wait.slot == HERE else await self._part_of_peer(wait, wait.only_key(keys), budget_s)
-        start_ms, end_ms = 1000 * wait.began_s, 1000 * min(wait.ended_s, self._now_s())
+        start_ms = 1000 * wait.began_s
+        end_ms = 1000 * min(wait.ended_s, self._now_s())
         node = self._name(wait.slot)
         if wait.slot == HERE:
             what = wait.what if wait.ended_s < inf else f"{wait.what}: unfinished"
@@ -113,7 +117,9 @@ class Tracer:
 
     async def _part_of_peer(self, wait: Wait, key: bytes | None, budget_s: float) -> Span | None:
         """None where it can't tell: it is away, of an older version, or has forgotten."""
-        transport, replied_s, asked_s = self._context.transport, wait.replied_s, self._now_s()
+        transport = self._context.transport
+        replied_s = wait.replied_s
+        asked_s = self._now_s()
         is_lost = wait.ended_s < inf and replied_s is None
         is_older = self._context.roster.protocols.get(wait.slot, 0) < INSPECTING_PROTOCOL
         if is_lost or is_older or not transport.is_alive(wait.slot):

@@ -43,7 +43,9 @@ class IntentChecker:
 
     def _replicas_to_ask(self, key: bytes, outcome: Settled, topology: Topology) -> list[int] | None:
         """Return the peers that complete a majority, among those that acknowledged the intent; None if they cannot."""
-        own_slot, replicas, votes = self._parts.slot, topology.replicas_of(key), topology.votes_of(key)
+        own_slot = self._parts.slot
+        replicas = topology.replicas_of(key)
+        votes = topology.votes_of(key)
         own = self._parts.replica.vouched_for(key) if own_slot in replicas else None
         is_here = own is not None and outcome.record is not None and own.ballot == outcome.record.ballot
         counted = [own_slot] if is_here else []

@@ -57,19 +57,25 @@ from kvstore.storage.record import is_intent
 
 LOCKING_SHARE = 0.8
 """Of a request's time. Who got its last key at the last moment could only say that nobody knows."""
-ASK_S, HELD_S_MAX = 0.5, 5.0
+ASK_S = 0.5
+HELD_S_MAX = 5.0
 """An attempt is aborted whose coordinator is silent for the first time, or that keeps others waiting for the second."""
-RESOLVE_S, PAUSE_S, MEET_S = 2.0, 0.02, 0.5
+RESOLVE_S = 2.0
+PAUSE_S = 0.02
+MEET_S = 0.5
 CLOSE_AFTER_S = 0.1
 """Decisions are gathered for so long, and closed in one round."""
-SWEEP_EVERY_S, SWEEP_ROWS = 600.0, 500
+SWEEP_EVERY_S = 600.0
+SWEEP_ROWS = 500
 
 
 class Transactions:
     """One node's."""
 
     def __init__(self, parts: Parts, coordinator: Coordinator, lines: Lines) -> None:
-        self._parts, self._context, self._coordinator = parts, parts.context, coordinator
+        self._parts = parts
+        self._context = parts.context
+        self._coordinator = coordinator
         self._now_s = parts.context.clock.monotonic_s
         self._running: set[int] = set()
         self._to_close: list[tuple[bytes, TransactionStep]] = []
@@ -118,7 +124,8 @@ class Transactions:
 
     def older_members(self, protocol: int = EDITING_PROTOCOL) -> list[int]:
         """Those that don't speak it, as far as this node has heard: by default, who would show an intent as a value."""
-        said, is_alive = self._context.roster.protocols, self._context.transport.is_alive
+        said = self._context.roster.protocols
+        is_alive = self._context.transport.is_alive
         members = self._parts.topology().by_slot
         if said.keys() >= members.keys() and min(said.values()) >= protocol:
             return []
@@ -148,7 +155,8 @@ class Transactions:
         return [None] * len(members)
 
     async def _alone(self, member: Member) -> TransactionOutcome:
-        request, failures = member.request, 0
+        request = member.request
+        failures = 0
         keys = {key for key, _ in request.edits}
         while self._now_s() < _locked_by_s(member):
             way = self._ways.of(keys, failures)
@@ -174,7 +182,8 @@ class Transactions:
         *,
         is_first: bool,
     ) -> TransactionOutcome:
-        (request, register, deadline_s), context = terms, self._context
+        (request, register, deadline_s) = terms
+        context = self._context
         if (unavailable := self._why_unavailable(request, register)) is not None:
             return unavailable
         number = context.random.getrandbits(63) & ~1 | (way is Way.WITH_PRECEDENCE)
@@ -222,14 +231,16 @@ class Transactions:
 
     def _register_of(self, request: TransactionRequest) -> bytes:
         """Return the key at which the request is decided. Without an idempotency key it has a random name."""
-        first_key, partitions = min(key for key, _ in request.edits), self._parts.topology().partitions
+        first_key = min(key for key, _ in request.edits)
+        partitions = self._parts.topology().partitions
         if request.once is not None:
             return request.once.register(first_key, partitions)
         return in_partition_of(first_key, DECISIONS + self._context.random.randbytes(16).hex().encode(), partitions)
 
     def _why_unavailable(self, request: TransactionRequest, register: bytes) -> Unavailable | NoRoom | None:
         """Asked before anything is locked: an intent that can't be decided would close its key to everybody."""
-        topology, writable = self._parts.topology(), self._context.roster.writable
+        topology = self._parts.topology()
+        writable = self._context.roster.writable
         for key, needed in [(register, topology.majority), *((key, request.needed) for key, _ in request.edits)]:
             alive = writable(slots := topology.replicas_of(key))
             if (got := topology.votes_of(key)(alive)) < min(needed, topology.n):
@@ -268,7 +279,8 @@ class Transactions:
     def _close(self, attempt: Attempt) -> None:
         async def close_all() -> None:
             await asyncio.sleep(CLOSE_AFTER_S)
-            steps, self._to_close = self._to_close, []
+            steps = self._to_close
+            self._to_close = []
             await self._propose(steps, self._now_s() + RESOLVE_S)
 
         if not self._to_close:
@@ -296,7 +308,8 @@ class Transactions:
         self._parts.tasks.spawn(look(), "look after an intent")
 
     async def _is_running(self, attempt: Attempt) -> bool:
-        transport, slot = self._context.transport, attempt.slot
+        transport = self._context.transport
+        slot = attempt.slot
         can_answer = self._context.roster.protocols.get(slot, 0) >= EDITING_PROTOCOL and transport.is_alive(slot)
         return can_answer and await ask(transport, slot, AskRunning(attempt.number), ASK_S) == Running(True)
 

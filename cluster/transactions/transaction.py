@@ -59,7 +59,9 @@ class Transaction:
     """One attempt; used once."""
 
     def __init__(self, request: TransactionRequest, attempt: Attempt, propose: Propose, check: Check) -> None:
-        self._request, self.attempt, self._propose = request, attempt, propose
+        self._request = request
+        self.attempt = attempt
+        self._propose = propose
         self._check = check
         self._locks: dict[bytes, Settled] = {}
         """The outcomes of the locks that succeeded."""
@@ -102,9 +104,12 @@ class Transaction:
         return sum([len(record.value or b"") for record in records if record is not None]) <= LATE_UNLOCK_BYTES_MAX
 
     async def _lock_all(self, in_order: bool) -> Failed | Unavailable | Overloaded | None:
-        keys, now_ms, is_ahead = sorted(self._places), self._request.edits[0][1].now_ms, self.attempt.has_precedence
+        keys = sorted(self._places)
+        now_ms = self._request.edits[0][1].now_ms
+        is_ahead = self.attempt.has_precedence
         for some in [[key] for key in keys] if in_order else [keys]:
-            waits, holds = len(some) == 1 or is_ahead, bool(self.intents) or is_ahead
+            waits = len(some) == 1 or is_ahead
+            holds = bool(self.intents) or is_ahead
             locks = [(key, Lock(self.attempt, self._edits(key), waits, holds, now_ms)) for key in some]
             obstacles = [one for one in map(self._locked, some, await self._propose(locks)) if one is not None]
             if obstacles:
@@ -147,7 +152,8 @@ class Transaction:
             ran = intent and run(self._edits(key), intent.before, intent.version)
             assert isinstance(ran, Ran), "else it would not be locked"
             results.update(zip(self._places[key], ran.results, strict=True))
-        ordered, left = [results[place] for place in range(len(results))], TOLD_BYTES_MAX
+        ordered = [results[place] for place in range(len(results))]
+        left = TOLD_BYTES_MAX
         for place, result in enumerate(ordered):
             if result.told is not None and (left := left - len(result.told.value or b"")) < 0:
                 return Failed(place, Unsuitable("too-large", result.told.origin))
@@ -156,7 +162,8 @@ class Transaction:
     async def _decide(
         self, answer: Applied | Failed, may_unlock_later: bool
     ) -> Ended | NameReused | Unknown | Overloaded:
-        once, needed = self._request.once, self._request.needed
+        once = self._request.once
+        needed = self._request.needed
         versions = {key: one.version for key, one in self.intents.items() if one and isinstance(answer, Applied)}
         ours = Verdict(self.attempt.number, versions, b"", Applied([]))
         if once is not None:

@@ -21,8 +21,10 @@ from kvstore.cluster.transactions.outcomes import TransactionOutcome, Transactio
 from kvstore.cluster.transactions.transaction import Check, Propose, Transaction
 from kvstore.storage.ballot import NONE, slot_of
 
-MEMBERS_MAX, VALUE_BYTES_MAX = 64, 16 * 1024
-TIMEOUT_S_MIN, WAITING_SHARE = 0.5, 0.5
+MEMBERS_MAX = 64
+VALUE_BYTES_MAX = 16 * 1024
+TIMEOUT_S_MIN = 0.5
+WAITING_SHARE = 0.5
 """The earliest deadline is the group's. So who has less time goes alone, and who has waited for so much is refused."""
 EMPTY = Condition(ConditionKind.IF_ABSENT)
 
@@ -49,21 +51,24 @@ class Group(Transaction):
     def __init__(self, members: Sequence[Member], attempt: Attempt, propose: Propose, check: Check) -> None:
         edits = [member.request.edits[0] for member in members]
         super().__init__(replace(members[0].request, edits=edits, once=None), attempt, propose, check)
-        self._members, self._results = members, list[Edited]()
+        self._members = members
+        self._results = list[Edited]()
 
     async def confirm(self) -> Overloaded | None:
         """Locks the registers instead. No plain write goes there, so their intents stand."""
         (intent,) = self.intents.values()
         assert intent is not None
         # Only the last version is ever stored. The others lie just below it, in slots that are given out last.
-        below, record = intent.version - slot_of(intent.version), intent.before
+        below = intent.version - slot_of(intent.version)
+        record = intent.before
         versions = [*range(below - len(self._members) + 1, below), intent.version]
         if versions[0] <= record.origin:
             return BUSY
         for (_, edit), version in zip(self._request.edits, versions, strict=True):
             ran = run([edit], record, version)
             assert isinstance(ran, Ran), "else it would not be locked"
-            record, self._results = ran.record, self._results + ran.results
+            record = ran.record
+            self._results = self._results + ran.results
         locks = list(map(self._lock_of, self._members, self._results))
         for (register, _), outcome in zip(locks, await self._propose(locks), strict=True):
             held = intent_of(outcome.record) if isinstance(outcome, Settled) else None
@@ -71,7 +76,8 @@ class Group(Transaction):
         return None if all(self.intents.values()) else BUSY
 
     def _lock_of(self, member: Member, result: Edited) -> tuple[bytes, Lock]:
-        once, began_ms = member.request.once, self.attempt.began_ms
+        once = member.request.once
+        began_ms = self.attempt.began_ms
         assert once is not None
         verdict = Verdict(self.attempt.number, {}, once.fingerprint, Applied([result]), once.versioned_fingerprint)
         decided = Decision(verdict, kept_until_ms=began_ms + VERDICT_KEPT_MS).record(NONE)
@@ -91,16 +97,19 @@ class Gathering:
     """One node's. Who comes while others are carried out at his key is of the next group."""
 
     def __init__(self, tasks: Tasks, together: Together) -> None:
-        self._tasks, self._together = tasks, together
+        self._tasks = tasks
+        self._together = together
         self._waiting: dict[bytes, _Waiting] = {}
 
     async def join(self, member: Member) -> TransactionOutcome | None:
         """See Together."""
-        loop, key = asyncio.get_running_loop(), member.request.edits[0][0]
+        loop = asyncio.get_running_loop()
+        key = member.request.edits[0][0]
         if key not in self._waiting:
             self._waiting[key] = {}
             self._tasks.spawn(self._serve(key), "write in groups")
-        waiting, ended = self._waiting[key], asyncio.Future[TransactionOutcome | None]()
+        waiting = self._waiting[key]
+        ended = asyncio.Future[TransactionOutcome | None]()
         waiting[ended] = member
 
         def give_up() -> None:

@@ -19,7 +19,9 @@ from kvstore.cluster.protocol.watch_messages import Follow, Note, Notes
 from kvstore.cluster.watching.events import rank_of
 from kvstore.storage.record import INTENT_TYPE, Record, ReplicaState, is_intent
 
-PAGES, PAGE_BYTES, NOTE_BYTES = 32, 512 * 1024, 400
+PAGES = 32
+PAGE_BYTES = 512 * 1024
+NOTE_BYTES = 400
 """Some 35,000 notes of small values. An answer has one page at most."""
 VALUE_BYTES_MAX = 16 * 1024
 """A larger one would push out too many notes: who wants it reads the key."""
@@ -33,7 +35,8 @@ class ChangeLog:
 
     def __init__(self, parts: Parts, boot: int) -> None:
         """boot: tells this run of the process from others."""
-        self._parts, self._boot = parts, boot & 0xFFFF_FFFF
+        self._parts = parts
+        self._boot = boot & 0xFFFF_FFFF
         self._pages: deque[list[Note]] = deque(maxlen=PAGES)
         self._end = self._room = self._ticket = 0
         self._waiters: dict[int, asyncio.Event] = {}
@@ -42,7 +45,8 @@ class ChangeLog:
 
     def entered(self) -> None:
         """There is a new topology. What is streamed here is no news, and what is written meanwhile others note, too."""
-        topology, slot = self._parts.topology(), self._parts.slot
+        topology = self._parts.topology()
+        slot = self._parts.slot
         is_streaming = topology.move is not None and topology.move.phase is Phase.STREAMING
         self._gaining = {one for one in topology.moving if is_streaming and slot not in topology.homes[one]}
 
@@ -50,7 +54,8 @@ class ChangeLog:
         """The record has taken the other's place, and is on disk with that commit."""
         if not key[0] or (self._gaining and self._parts.trees.partition_of(key) in self._gaining):
             return
-        value, is_locked = record.value, record.content_type == INTENT_TYPE
+        value = record.value
+        is_locked = record.content_type == INTENT_TYPE
         rank = rank_of(record) if is_locked else 2 * record.origin + (value is None)
         size = len(value) if value else 0
         was = rank_of(before) if before is not None else self._rank_of_nothing(key) if rank % 2 else 1
@@ -58,7 +63,8 @@ class ChangeLog:
             return
         is_whole = size <= VALUE_BYTES_MAX and not is_locked
         if not is_whole:
-            record, size = replace(record, value=None, fences=None, requests=None), 0
+            record = replace(record, value=None, fences=None, requests=None)
+            size = 0
         elif record.requests is not None or record.fences is not None:
             record = replace(record, fences=None, requests=None)
         if self._room <= 0:
@@ -99,7 +105,8 @@ class ChangeLog:
         first = self._pages[0][0].position if self._pages else 0
         if follow.boot != self._boot or not first <= position <= self._end:
             return Notes(self._boot, self._end, [], is_unbroken=False)
-        position, notes = max(first, position - follow.back), []
+        position = max(first, position - follow.back)
+        notes = []
         for page in self._pages:
             if page[-1].position >= position:
                 notes = [note for note in page[position - page[0].position :] if note.key.startswith(follow.prefixes)]

@@ -20,7 +20,8 @@ from kvstore.storage.engine import StorageError
 
 AHEAD_S = 60
 NEVER_MS = 1 << 60
-PAGE_KEYS, PAGE_S = 2_000, 20.0
+PAGE_KEYS = 2_000
+PAGE_S = 20.0
 
 
 async def find_expiring(parts: Parts, asked: AskExpiring) -> Reply:
@@ -38,7 +39,9 @@ class Expiries:
     """Lasts as long as its tasks."""
 
     def __init__(self, asking: Asking, tasks: Tasks, audience: Audience) -> None:
-        self._asking, self._tasks, self._audience = asking, tasks, audience
+        self._asking = asking
+        self._tasks = tasks
+        self._audience = audience
         self._due: dict[bytes, int] = {}
         self._heap: list[tuple[int, bytes]] = []
         self._reading: list[int] = []
@@ -88,16 +91,20 @@ class Expiries:
 
     async def _search(self) -> None:
         while self._wanted:
-            prefixes, self._searched_ms = few(self._wanted), self._wanted_ms
-            self._wanted, self._wanted_ms = set(), NEVER_MS
+            prefixes = few(self._wanted)
+            self._searched_ms = self._wanted_ms
+            self._wanted = set()
+            self._wanted_ms = NEVER_MS
             while not await self._ask_all(prefixes):
                 self.failing_since_s = self.failing_since_s or self._asking.now_s()
                 await asyncio.sleep(RETRY_S)
-            self._searched_ms, self.failing_since_s = NEVER_MS, None
+            self._searched_ms = NEVER_MS
+            self.failing_since_s = None
             await asyncio.sleep(RETRY_S)  # those who come together share a search
 
     async def _ask_all(self, prefixes: Sequence[bytes]) -> bool:
-        topology, heard = self._asking.parts.topology(), set()
+        topology = self._asking.parts.topology()
+        heard = set()
         slots = self._asking.reachable(topology.by_slot)
         asked = [self._tasks.spawn(self._ask(slot, prefixes, self._searched_ms), "ask what expires") for slot in slots]
         for answer in asyncio.as_completed(asked):

@@ -37,7 +37,8 @@ class Feed:
     """From a node's first watcher until it has none, or can't go on."""
 
     def __init__(self, asking: Asking) -> None:
-        self._asking, self._tasks = asking, Tasks()
+        self._asking = asking
+        self._tasks = Tasks()
         self.audience = Audience()
         self._expiries = Expiries(asking, self._tasks, self.audience)
         self._following = Following(asking, self._tasks, self._noted, self._broken)
@@ -145,7 +146,8 @@ class Feed:
     # -- from notes to events ----------------------------------------------------------------------------------------
 
     def _noted(self, slot: int, note: Note) -> None:
-        key, record = note.key, note.record
+        key = note.key
+        record = note.record
         told = self._told.get(key)
         if not self.audience.wants(key) or (told is not None and record.ballot <= told[1]):
             return
@@ -175,7 +177,8 @@ class Feed:
                     del ballots[note.record.ballot]
         if not ballots:
             self._open.pop(key, None)
-        kind, rank = kind_of(record, [note for _, note in ended]), rank_of(record)
+        kind = kind_of(record, [note for _, note in ended])
+        rank = rank_of(record)
         if kind is None or rank <= self._told.get(key, (0, 0))[0]:
             return
         self._told[key] = rank, record.ballot

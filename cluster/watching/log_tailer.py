@@ -43,7 +43,10 @@ class Following:
         self, asking: Asking, tasks: Tasks, on_note: Callable[[int, Note], None], on_gap: Callable[[], None]
     ) -> None:
         """on_note(slot, note) is told of each, in the order of its log; on_gap, that too many logs broke at once."""
-        self._asking, self._tasks, self._on_note, self._on_gap = asking, tasks, on_note, on_gap
+        self._asking = asking
+        self._tasks = tasks
+        self._on_note = on_note
+        self._on_gap = on_gap
         self.prefixes: tuple[bytes, ...] = ()
         self.known_s = self._wanted_s = -inf
         """Of every record that was chosen before, a note has come."""
@@ -89,7 +92,8 @@ class Following:
 
     async def _follow(self, slot: int, source: Source) -> None:
         while slot in self._latest.by_slot or slot in self.topology.by_slot:
-            asked_s, prefixes = self._asking.now_s(), self.prefixes
+            asked_s = self._asking.now_s()
+            prefixes = self.prefixes
             if not self._asking.reachable([slot]):
                 await asyncio.sleep(RETRY_S)
             elif isinstance(answer := await self._ask(slot, source), Notes):
@@ -100,7 +104,8 @@ class Following:
         del self._sources[slot]
 
     async def _ask(self, slot: int, source: Source) -> Answer | None:
-        parts, waits = self._asking.parts, source.until_s >= self._wanted_s
+        parts = self._asking.parts
+        waits = source.until_s >= self._wanted_s
         answer: asyncio.Future[Answer | None] = asyncio.get_running_loop().create_future()
         source.waiting = answer if waits else None
         follow = Follow(self.prefixes, source.boot, source.position, parts.slot if waits else None)
@@ -115,7 +120,8 @@ class Following:
         for note in answer.notes:
             source.position = note.position + 1
             self._on_note(slot, note)
-        source.boot, source.position = answer.boot, answer.position
+        source.boot = answer.boot
+        source.position = answer.position
         if not answer.is_unbroken:
             source.since_s = self._hurry()
         elif answer.complete:
@@ -138,7 +144,8 @@ class Following:
                 self.known_s = self._asking.now_s()
                 self._on_gap()
         if self.topology is not latest and self.known_s >= self._entered_s:
-            self.topology, self._enough = latest, {}
+            self.topology = latest
+            self._enough = {}
 
     def _are_enough(self, *slots: int) -> bool:
         if slots not in self._enough:

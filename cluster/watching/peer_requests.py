@@ -18,7 +18,8 @@ from kvstore.storage.record import Record
 READS_AT_ONCE = 64
 READ_BYTES_MAX = 8 << 20
 """The bytes of values that a node reads for its watchers at the same time. A larger value is read alone."""
-READ_S, RETRY_S = 2.0, 0.1
+READ_S = 2.0
+RETRY_S = 0.1
 BLIND_S = 5.0
 """So long watchers are left without news; then they had better ask elsewhere. A lost node is routed around sooner."""
 
@@ -27,13 +28,17 @@ class Asking:
     """One node's."""
 
     def __init__(self, parts: Parts, read: Callable[[ReadRequest], Awaitable[ReadOutcome]], sizes: ValueSizes) -> None:
-        self.parts, self._read, self._sizes = parts, read, sizes
+        self.parts = parts
+        self._read = read
+        self._sizes = sizes
         self._reading = BytePool(READ_BYTES_MAX)
-        self.now_s, self.now_ms = parts.context.clock.monotonic_s, parts.context.ballots.now_ms
+        self.now_s = parts.context.clock.monotonic_s
+        self.now_ms = parts.context.ballots.now_ms
 
     def reachable(self, slots: Iterable[int]) -> list[int]:
         """Those of them that seem alive, and keep a log."""
-        protocols, is_alive = self.parts.context.roster.protocols, self.parts.context.transport.is_alive
+        protocols = self.parts.context.roster.protocols
+        is_alive = self.parts.context.transport.is_alive
         return [slot for slot in slots if protocols.get(slot, 0) >= EDITING_PROTOCOL and is_alive(slot)]
 
     async def ask(self, slot: int, request: Request, timeout_s: float = READ_S) -> Answer:

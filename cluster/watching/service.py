@@ -14,7 +14,8 @@ from kvstore.cluster.watching.expiries import find_expiring
 from kvstore.cluster.watching.feed import Feed
 from kvstore.cluster.watching.peer_requests import BLIND_S, Asking
 
-RESUMING_AT_ONCE, KEYS_AT_ONCE = 16, 16
+RESUMING_AT_ONCE = 16
+KEYS_AT_ONCE = 16
 """Watchers for whom logs or keys are being read, and keys for each: all those of a node that died come together."""
 
 
@@ -22,7 +23,8 @@ class Watches:
     """One node's."""
 
     def __init__(self, asking: Asking, boot: int, purge_after_s: float) -> None:
-        self.asking, self.purge_after_s = asking, purge_after_s
+        self.asking = asking
+        self.purge_after_s = purge_after_s
         self.log = ChangeLog(asking.parts, boot)
         self.resuming = asyncio.Semaphore(RESUMING_AT_ONCE)
         self._feed: Feed | None = None
@@ -59,8 +61,13 @@ class Watch:
     """One watcher's place in a feed, until close(). What he has missed is told among what happens meanwhile."""
 
     def __init__(self, watches: Watches, feed: Feed, prefix: bytes, after: str, watcher: Watcher) -> None:
-        self._watches, self._feed, self._prefix, self._watcher = watches, feed, prefix, watcher
-        self.reset, self.end, self.wants_values = watcher.reset, watcher.end, watcher.wants_values
+        self._watches = watches
+        self._feed = feed
+        self._prefix = prefix
+        self._watcher = watcher
+        self.reset = watcher.reset
+        self.end = watcher.end
+        self.wants_values = watcher.wants_values
         self._after = after and str(Cursor.parse(after) or "0")
         """Stays his id until he has caught up."""
         self._ranks: dict[bytes, int] = {}
@@ -99,7 +106,8 @@ class Watch:
         asyncio.get_running_loop().call_later(2 * BLIND_S, self._ranks.clear)  # no feed is so far behind
 
     async def _missed(self) -> dict[bytes, list[Note]] | None:
-        watches, cursor = self._watches, Cursor.parse(self._after)
+        watches = self._watches
+        cursor = Cursor.parse(self._after)
         if cursor is None or cursor.expired_ms < watches.asking.now_ms() - 1000 * watches.purge_after_s:
             return None  # what has expired since may be gone without a trace
         async with watches.resuming:

@@ -13,7 +13,8 @@ from hashlib import blake2b
 from kvstore.errors import VersionLost
 from kvstore.storage.ballot import NONE, version_text
 
-HEADER, NEW = "KV-Session", "new"
+HEADER = "KV-Session"
+NEW = "new"
 KEYS_MAX = 128
 """About 2,400 characters: a cookie holds 4,096, and so do the headers of an answer behind nginx."""
 _ENTRY = struct.Struct(">6sQ")

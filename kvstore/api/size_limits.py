@@ -70,7 +70,8 @@ def check_transaction(edits: Iterable[tuple[bytes, Edit]], stored_size: Callable
 def too_large(edit: Edit, why: Unsuitable) -> TooLarge:
     """Describe a too-large failure. Where check_transaction found it, `why.number` is the name of the limit."""
     if why.number is None and isinstance(edit.action, Append):
-        limit, detail = edit.action.bytes_max, "The value would have more than {:,} bytes; nothing was written."
+        limit = edit.action.bytes_max
+        detail = "The value would have more than {:,} bytes; nothing was written."
     else:
         limit, detail = _EXCEEDED.get(why.number or "read", _EXCEEDED["read"])
     return TooLarge(detail.format(limit), limit=limit)

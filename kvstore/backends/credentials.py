@@ -123,8 +123,10 @@ class _Renewed(Generic[Made]):
     """What is made of some files."""
 
     def __init__(self, make: Callable[[], Made], *files: str) -> None:
-        self._make, self._files = make, list(filter(os.path.isfile, files))
-        self._seen, self._made = self._stamps(), make()
+        self._make = make
+        self._files = list(filter(os.path.isfile, files))
+        self._seen = self._stamps()
+        self._made = make()
 
     def now(self) -> Made:
         with suppress(OSError, ValueError):

@@ -84,10 +84,8 @@ def _action_of(step: values.Put | values.Delete | values.Edit) -> edits.Set | ed
             return edits.Touch()
         case values.Incr():
             return validation.addition(step.by, step.min, step.max)
-    value, content_type = (
-        bytes_of(step.value),
-        validation.content_type(step.content_type or limits.DEFAULT_CONTENT_TYPE),
-    )
+    value = bytes_of(step.value)
+    content_type = validation.content_type(step.content_type or limits.DEFAULT_CONTENT_TYPE)
     validation.value_size(len(value), limits.VALUE_BYTES_MAX)
     if isinstance(step, values.Append):
         return edits.Append(value, content_type, limits.VALUE_BYTES_MAX)
@@ -161,7 +159,8 @@ def run(planned: Sequence[Planned], moment: Moment) -> tuple[list[Any], dict[byt
         _, edit, place = planned[checked.place]
         return [_at(place, refusal_of_edit(edit, checked.why))], {}
     changed: dict[bytes, Record] = {}
-    results, done = [], verb_of(one.edit for one in planned)
+    results = []
+    done = verb_of(one.edit for one in planned)
     for key, edit, place in planned:
         base = changed.get(key) or stored(key)
         if edit.fence and (refusal := never_granted(moment.lock(edit.fence.lock), base, edit.fence, done)):
@@ -189,7 +188,8 @@ def never_granted(lock: LockState, base: Record | None, fence: Fence, done: str)
 
 def decision_of(name: str, decision: vote.Decision, is_new: bool) -> values.Decision:
     """Of a vote, as it is told."""
-    winner, decided_at = decision.winner, rfc3339(decision.decided_ms)
+    winner = decision.winner
+    decided_at = rfc3339(decision.decided_ms)
     return values.Decision(name, winner.candidate, msgspec.json.decode(winner.value), is_new, decided_at)
 
 
@@ -200,7 +200,8 @@ def _result(
         case edits.Add(), Record(value=bytes(total)):
             return int(total)
         case _, Record(value=bytes(value)) as found:
-            version, left_s = version_text(found.origin), expires_in_s(found, now_ms)
+            version = version_text(found.origin)
+            left_s = expires_in_s(found, now_ms)
             return values.Value(key, value, version, found.content_type, left_s, receipt)
         case edits.Get() | edits.Set(tells_old=True), _:
             return None

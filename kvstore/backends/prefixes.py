@@ -16,7 +16,8 @@ Progress = Callable[[int], object]
 
 async def count(store: Store, prefix: str, terms: Terms, progress: Progress | None) -> int:
     """How many there are."""
-    total, after = 0, None
+    total = 0
+    after = None
     while True:
         more, after = await store.count_part(prefix, after, terms)
         total += more
@@ -28,7 +29,8 @@ async def count(store: Store, prefix: str, terms: Terms, progress: Progress | No
 
 async def delete(store: Store, prefix: str, terms: Terms, progress: Progress | None) -> int:
     """How many there were. Raises OutcomeUnknown where it got part of the way."""
-    total, after = 0, None
+    total = 0
+    after = None
     while True:
         try:
             more, after = await store.delete_part(prefix, after, _of_part(terms, after))

@@ -24,7 +24,8 @@ class Wanted:
         from.
         """
         self._terms = terms
-        self._least, self._known = version_of("at_least", terms.at_least), version_of("newer_than", terms.newer_than)
+        self._least = version_of("at_least", terms.at_least)
+        self._known = version_of("newer_than", terms.newer_than)
         seen = None if terms.session is None else terms.session.reserve(key.encode())
         if seen is not None and seen <= version_max:
             self._least = max(self._least, seen)

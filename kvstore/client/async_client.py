@@ -34,7 +34,8 @@ from kvstore.values import Consistency, Count, Decision, Entry, LockInfo, LockIn
 Hold = TypeVar("Hold", bound=AsyncHold)
 Given = ParamSpec("Given")
 
-PAGE_KEYS, PAGE_KEYS_WITH_VALUES = 1_000, 100
+PAGE_KEYS = 1_000
+PAGE_KEYS_WITH_VALUES = 100
 """A page is read whole into memory: a hundred values of 1 MiB are as much as that should take."""
 
 
@@ -44,8 +45,12 @@ class Pages:
     def __init__(
         self, opened: Opened, prefix: str, after: str | None, limit: int | None, terms: Terms, *, values: bool
     ) -> None:
-        self._opened, self._prefix, self._after, self._terms = opened, prefix, after, terms
-        self._values, self._left = values, limit
+        self._opened = opened
+        self._prefix = prefix
+        self._after = after
+        self._terms = terms
+        self._values = values
+        self._left = limit
         self._page_keys = PAGE_KEYS_WITH_VALUES if values else PAGE_KEYS
         self.is_over = limit is not None and limit <= 0
 
@@ -87,7 +92,8 @@ class AsyncClient(AsyncKeys):
     def __init__(self, store: Store, *, consistency: Consistency | None = None, clock: Clock = time.monotonic) -> None:
         """consistency: of calls that name none; None is the cluster's default. clock: what leases are counted by."""
         super().__init__(consistency)
-        self._store, self._clock = store, clock
+        self._store = store
+        self._clock = clock
         self._made_of = partial(AsyncClient, consistency=consistency), (store,)
         self._opening = asyncio.Lock()
         self._home: tuple[int, asyncio.AbstractEventLoop] | None = None
@@ -113,7 +119,8 @@ class AsyncClient(AsyncKeys):
             await hold.abandon()
         for watch in list(self._watches):
             await watch.close()
-        was_open, self._is_closed = self._is_open and not self._is_closed, True
+        was_open = self._is_open and not self._is_closed
+        self._is_closed = True
         if was_open:
             await self._store.close()
 
@@ -165,7 +172,8 @@ class AsyncClient(AsyncKeys):
 
         progress: told after each page how many there are so far. timeout: for each page.
         """
-        prefix, terms = text_of("prefix", prefix), self._terms(consistency, timeout, r=r)
+        prefix = text_of("prefix", prefix)
+        terms = self._terms(consistency, timeout, r=r)
         return await prefixes.count(await self._opened(), prefix, terms, progress)
 
     async def delete_prefix(
@@ -183,7 +191,8 @@ class AsyncClient(AsyncKeys):
 
         all: must be True for the empty prefix. After OutcomeUnknown some may be left: call it again.
         """
-        prefix, terms = text_of("prefix", prefix), self._terms(consistency, timeout, idempotency_key, w=w)
+        prefix = text_of("prefix", prefix)
+        terms = self._terms(consistency, timeout, idempotency_key, w=w)
         if not prefix and not all:
             detail = "The prefix is empty, and nothing was deleted; add all=True if every key is meant."
             raise BadRequest(detail, code="bad-parameter", parameter="prefix")
@@ -203,7 +212,8 @@ class AsyncClient(AsyncKeys):
         initial: first a put for each key that is there. after: the id of an event, behind which it goes on.
         max_outage: the seconds that the watch may be disconnected before it raises Unavailable; None means no limit.
         """
-        prefix, after = text_of("prefix", prefix), maybe(text_of, "after", after)
+        prefix = text_of("prefix", prefix)
+        after = maybe(text_of, "after", after)
         if (limit_s := maybe(seconds_of, "max_outage", max_outage)) is not None and limit_s <= 0:
             detail = "max_outage: it must be above 0 seconds, or None for no limit."
             raise BadRequest(detail, code="bad-parameter", parameter="max_outage")
@@ -226,7 +236,8 @@ class AsyncClient(AsyncKeys):
         What was refused, or may have happened, is an error in the list; a Get of what is not there is None. Raises
         where nothing is known of any of them: OutcomeUnknown then holds for each.
         """
-        operations, terms = [*operations], self._terms(consistency, timeout, idempotency_key, r=r, w=w)
+        operations = [*operations]
+        terms = self._terms(consistency, timeout, idempotency_key, r=r, w=w)
         steps = [checked_for_batch(operation) for operation in operations]
         sent = [step for step in steps if not isinstance(step, BadRequest)]
         results = iter(await (await self._opened()).batch(sent, terms))
@@ -246,28 +257,34 @@ class AsyncClient(AsyncKeys):
         for it, in seconds; None is 10 minutes, 0 tries once, and math.inf waits without limit. permits: how many may
         hold it at once. Create one object for each thread or task.
         """
-        name, owner = text_of("a lock's name", name), maybe(owner_of, "owner", owner)
+        name = text_of("a lock's name", name)
+        owner = maybe(owner_of, "owner", owner)
         return self._hold(AsyncLock, name, owner, ttl, wait, permits)
 
     async def locks(self, prefix: str = "", *, timeout: float | None = None) -> LockInfos:
         """The locks with this prefix that somebody holds."""
-        prefix, timeout_s = prefix_of("prefix", prefix), maybe(seconds_of, "timeout", timeout)
+        prefix = prefix_of("prefix", prefix)
+        timeout_s = maybe(seconds_of, "timeout", timeout)
         return await (await self._opened()).locks(prefix, timeout_s=timeout_s)
 
     async def lock_info(self, name: str, *, timeout: float | None = None) -> LockInfo | None:
         """Who holds a lock; None where nobody does."""
-        name, timeout_s = text_of("a lock's name", name), maybe(seconds_of, "timeout", timeout)
+        name = text_of("a lock's name", name)
+        timeout_s = maybe(seconds_of, "timeout", timeout)
         return await (await self._opened()).lock_info(name, timeout_s=timeout_s)
 
     async def vote(self, name: str, candidate: str, value: Any = None, *, timeout: float | None = None) -> Decision:
         """Proposes a candidate, with JSON that goes with it. The first proposal wins, and all are told the same."""
-        name, candidate = text_of("a vote's name", name), owner_of("a candidate", candidate)
-        value, timeout_s = json_of(value), maybe(seconds_of, "timeout", timeout)
+        name = text_of("a vote's name", name)
+        candidate = owner_of("a candidate", candidate)
+        value = json_of(value)
+        timeout_s = maybe(seconds_of, "timeout", timeout)
         return await (await self._opened()).propose(name, candidate, value, timeout_s=timeout_s)
 
     async def vote_result(self, name: str, *, timeout: float | None = None) -> Decision | None:
         """What a vote decided; None while nothing is."""
-        name, timeout_s = text_of("a vote's name", name), maybe(seconds_of, "timeout", timeout)
+        name = text_of("a vote's name", name)
+        timeout_s = maybe(seconds_of, "timeout", timeout)
         return await (await self._opened()).decision(name, timeout_s=timeout_s)
 
     def election(
@@ -277,7 +294,8 @@ class AsyncClient(AsyncKeys):
 
         A candidate waits without limit, unless `wait` gives a number of seconds.
         """
-        name, candidate = text_of("an election's name", name), maybe(owner_of, "a candidate", candidate)
+        name = text_of("an election's name", name)
+        candidate = maybe(owner_of, "a candidate", candidate)
         return self._hold(AsyncElection, name, candidate, ttl, wait)
 
     # ---------------------------------------------------------------------------------------------------------------
@@ -309,7 +327,9 @@ class AsyncClient(AsyncKeys):
     def _hold(
         self, kind: type[Hold], name: str, owner: str | None, ttl: float, wait: float | None, permits: int = 1
     ) -> Hold:
-        ttl_s, wait_s, permits = seconds_of("ttl", ttl), wait_of(wait), whole_of("permits", permits)
+        ttl_s = seconds_of("ttl", ttl)
+        wait_s = wait_of(wait)
+        permits = whole_of("permits", permits)
         hold = kind(self._opened, name, owner, ttl_s=ttl_s, wait_s=wait_s, permits=permits, clock=self._clock)
         self._holds.add(hold)
         return hold

@@ -82,7 +82,8 @@ class BackgroundLoop:
     def close(self) -> None:
         """Ends it, for good; again does nothing. The part that a parent process has goes on."""
         with _guard:  # so that of several threads one ends it, and all wait for that
-            self._is_closed, serving = True, _serving
+            self._is_closed = True
+            serving = _serving
             end = self.leave() if self.is_started else None
         if serving is not None and end is not None and not serving.is_this_thread:
             _result(end)
@@ -129,7 +130,8 @@ class _Serving:
 
     async def carry_out(self, client: BackgroundLoop, work: Callable[[], Coroutine[Any, Any, Result]]) -> Result:
         """One call of a client."""
-        calls, task = self.calls[client], asyncio.current_task()
+        calls = self.calls[client]
+        task = asyncio.current_task()
         calls.add(task)
         try:
             return await work()
@@ -190,8 +192,9 @@ def _joined(client: BackgroundLoop) -> _Serving:
 
 def _forget() -> None:
     """In a forked child: the thread is the parent's, and another of its threads may have held the guard."""
-    global _guard, _serving
-    _guard, _serving = _new_lock(), None
+    global _guard, _serving  # noqa: PLW0603
+    _guard = _new_lock()
+    _serving = None
 
 
 @atexit.register

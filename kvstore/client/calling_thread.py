@@ -37,7 +37,9 @@ class CallingThread:
     def __init__(
         self, client: AsyncClient, background: BackgroundLoop, store: Store, consistency: Consistency | None
     ) -> None:
-        self._client, self._background, self._keys = client, background, _KeysOfOpenStore(store, consistency)
+        self._client = client
+        self._background = background
+        self._keys = _KeysOfOpenStore(store, consistency)
         self._is_supported = getattr(store, "can_start_on_calling_thread", False)
         self.calls: set[object] = set()
         """One marker for each call in progress."""

@@ -83,7 +83,8 @@ class AsyncKeys(ABC):
         """
         what = Get(text_of("a key", key), fence_of(fence))
         terms = self._terms(consistency, timeout, r=r)
-        least, known = maybe(version_of, "at_least", at_least), maybe(version_of, "newer_than", newer_than)
+        least = maybe(version_of, "at_least", at_least)
+        known = maybe(version_of, "newer_than", newer_than)
         if least is not None or known is not None:
             terms = replace(terms, at_least=least, newer_than=known)
         return await (await self._opened()).read(what, terms)
@@ -92,7 +93,8 @@ class AsyncKeys(ABC):
         self, key: str, *, consistency: Consistency | None = None, r: Count | None = None, timeout: float | None = None
     ) -> bool:
         """Whether the key has a value, without fetching it."""
-        key, terms = text_of("a key", key), self._terms(consistency, timeout, r=r)
+        key = text_of("a key", key)
+        terms = self._terms(consistency, timeout, r=r)
         return await (await self._opened()).exists(key, terms)
 
     async def put(
@@ -302,8 +304,10 @@ class AsyncKeys(ABC):
         Each sees those before it; 100 keys may change. Raises ConditionFailed, with its `key`, where a comparison or
         an operation does not hold.
         """
-        operations, terms = [*operations], self._terms("strong", timeout, idempotency_key, w=w)
-        comparisons, steps = [checked_comparison(one) for one in compare], [checked(one) for one in operations]
+        operations = [*operations]
+        terms = self._terms("strong", timeout, idempotency_key, w=w)
+        comparisons = [checked_comparison(one) for one in compare]
+        steps = [checked(one) for one in operations]
         try:
             return await (await self._opened()).txn(comparisons, steps, terms)
         except Exists as error:
@@ -329,7 +333,8 @@ class AsyncKeys(ABC):
             raise told(operation, error) from None
 
     async def _edit(self, edit: Edit, w: Count | None, idempotency_key: str | None, timeout: float | None) -> Any:
-        what, terms = checked(edit), self._terms("strong", timeout, idempotency_key, w=w)
+        what = checked(edit)
+        terms = self._terms("strong", timeout, idempotency_key, w=w)
         try:
             return await (await self._opened()).edit(what, terms)
         except Exists as error:

@@ -2,7 +2,8 @@
 
 A holder counts its lease from before it sent the request that obtained or renewed it, by its own monotonic clock.
 Whoever may take the lock over counts from after it saw the grant. So the holder's count ends first, whatever the wall
-clocks say and however long messages take: see cluster/model/locks/lease_tracker.py. The holder cannot detect a machine that
+clocks say and however long messages take: see cluster/model/locks/lease_tracker.py. The holder cannot detect a machine
+that
 sleeps with its clock stopped, or a pause between checking the clock and acting. The fence protects against those.
 """
 
@@ -37,7 +38,9 @@ class LeaseKeeper:
     ) -> None:
         """sent_s is when the request for the lease was sent. The renewal task calls on_lost at most once."""
         self.lease = lease
-        self._store, self._clock, self._on_lost = store, clock, on_lost
+        self._store = store
+        self._clock = clock
+        self._on_lost = on_lost
         self._since_s = sent_s
         self._lost_because = ""
         self._refusal: NotAllowed | None = None
@@ -78,14 +81,16 @@ class LeaseKeeper:
 
     async def renew(self) -> None:
         """Renew the lease. Raises LockLost, or an error of the store, after which the old lease still counts."""
-        sent_s, left_s = self._clock(), self.left_s
+        sent_s = self._clock()
+        left_s = self.left_s
         if not self.is_held:
             raise self.lost()
         try:
             async with asyncio.timeout(left_s):
                 await self._store.renew(self.lease.name, self.lease.token, timeout_s=min(left_s, self._store.timeout_s))
         except LockLost as error:
-            self._lost_because, self.is_refused = error.detail.rstrip("."), True
+            self._lost_because = error.detail.rstrip(".")
+            self.is_refused = True
             raise self.lost() from error
         except TimeoutError:
             raise self.lost() from None

@@ -100,8 +100,10 @@ class AsyncHold:
         self.name = name
         self.owner = default_owner() if owner is None else owner
         """Who it is, for people who look."""
-        self._opened, self._clock = opened, clock
-        self._ttl_s, self._permits = ttl_s, permits
+        self._opened = opened
+        self._clock = clock
+        self._ttl_s = ttl_s
+        self._permits = permits
         self._wait_s = self._DEFAULT_WAIT_S if wait_s is None else wait_s
         self._current: Acquisition | None = None
         """The acquisition that is waiting, holds the lock, or has lost it and was not released yet."""
@@ -183,7 +185,8 @@ class AsyncHold:
 
     async def _acquire(self, acquisition: Acquisition) -> None:
         self._refuse_if_in_use(acquisition)
-        lost, self._current = self._keeper, acquisition
+        lost = self._keeper
+        self._current = acquisition
         acquisition.loop = asyncio.get_running_loop()
         try:
             async with asyncio.timeout(None) as acquisition.waiting:
@@ -208,7 +211,8 @@ class AsyncHold:
         acquisition.keeper.start()
 
     def _refuse_if_in_use(self, new: Acquisition) -> None:
-        current, block = self._current, self._block
+        current = self._current
+        block = self._block
         if self.is_held:
             problem = "is held by this object already"
         elif current is not None and current.waiting is not None and current.pid == new.pid:
@@ -223,7 +227,8 @@ class AsyncHold:
 
     async def _wait_for_grant(self, store: Store) -> LeaseKeeper:
         """Wait until the lock is granted with most of its lease ahead."""
-        end_s, wait_s = self._clock() + self._wait_s, self._wait_s
+        end_s = self._clock() + self._wait_s
+        wait_s = self._wait_s
         while True:
             sent_s = self._clock()
             lease = await store.acquire(
@@ -334,7 +339,8 @@ class AsyncHold:
         return self
 
     async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
-        body, self._body = self._body, None
+        body = self._body
+        self._body = None
         is_ours = self._uncancelled(body, error) if self._is_cancelling and body is not None else False
         try:
             await self._exit_block(self._block)

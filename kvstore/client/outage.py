@@ -22,7 +22,8 @@ class Outage:
 
     def __init__(self, prefix: str, limit_s: float | None) -> None:
         """limit_s: the longest outage that the watch waits out; None means no limit."""
-        self._prefix, self._limit_s = prefix, limit_s
+        self._prefix = prefix
+        self._limit_s = limit_s
         self._began_s: float | None = None
         self._error: KvstoreError | None = None
         self._warning: asyncio.TimerHandle | None = None
@@ -46,7 +47,9 @@ class Outage:
         if self._has_warned:
             log.warning("the watch of %r is connected again after %.0f s", self._prefix, self.duration_s)
         self.cancel_warning()
-        self._began_s, self._error, self._has_warned = None, None, False
+        self._began_s = None
+        self._error = None
+        self._has_warned = False
 
     def cancel_warning(self) -> None:
         """Drop the warning that is not yet due, because the outage or the watch has ended."""

@@ -45,7 +45,8 @@ class Hold:
     """
 
     def __init__(self, run: OnLoop, hold: AsyncHold) -> None:
-        self._run, self._hold = run, hold
+        self._run = run
+        self._hold = hold
         self.name = hold.name
 
     @property

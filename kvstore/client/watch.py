@@ -32,7 +32,10 @@ class _View:
     """What is known of a prefix, and how more is learned."""
 
     def __init__(self, opened: Opened, prefix: str, values: bool, outage: Outage) -> None:
-        self._opened, self._prefix, self._values, self._outage = opened, prefix, values, outage
+        self._opened = opened
+        self._prefix = prefix
+        self._values = values
+        self._outage = outage
         self._there: dict[str, str] = {}
         self._gone: OrderedDict[str, str] = OrderedDict()
         self._untold: dict[str, str] = {}
@@ -60,7 +63,8 @@ class _View:
                         async for events in self._read_anew(store, reports_all=told.reuses_versions):
                             if events:
                                 yield News(events)
-                    told, initial = await self._next(changes), False
+                    told = await self._next(changes)
+                    initial = False
         finally:
             self._outage.cancel_warning()
 
@@ -75,7 +79,8 @@ class _View:
         """Drop the events that repeat or precede what is known of their key, and remember the others."""
         new = []
         for event in events:
-            key, is_gone = event.key, event.kind != "put"
+            key = event.key
+            is_gone = event.kind != "put"
             known = (self._gone[key], True) if key in self._gone else (self._there.get(key, ""), False)
             # After a reset, the deletion that is remembered may belong to a history that the store has lost.
             may_be_back = self._was_reset and key in self._gone and not is_gone
@@ -111,7 +116,8 @@ class _View:
             self._gone.clear()
 
     async def _pages(self, store: Store, *, with_values: bool, is_patient: bool) -> AsyncIterator[tuple[Entry, ...]]:
-        after, read = None, self._page_with_retries if is_patient else _page
+        after = None
+        read = self._page_with_retries if is_patient else _page
         while True:
             page = await read(store, self._prefix, after, LIST_LIMIT_MAX, with_values=with_values)
             yield page.entries
@@ -198,7 +204,8 @@ class AsyncWatch:
         if not coming.done():  # a wait would let a timeout of 0 expire, although events are there
             await asyncio.wait([coming])
         if coming is self._coming and not self.is_closed:
-            self._coming, self._has_begun = None, True
+            self._coming = None
+            self._has_begun = True
             self.is_closed = _has_failed(coming)
             self.ready += coming.result().events
             self.resets += coming.result().is_reset
@@ -253,7 +260,8 @@ class Watch:
     """The same without `await`. It has begun when it is made, and any thread may close it."""
 
     def __init__(self, run: Callable[[Callable[[], Coroutine[Any, Any, Any]]], Any], watch: AsyncWatch) -> None:
-        self._run, self._watch = run, watch
+        self._run = run
+        self._watch = watch
         run(watch.begin)
 
     @property

@@ -83,14 +83,16 @@ class Authority:
         return self.folder / f"{name}.pem", self.folder / f"{name}-key.pem"
 
     def _found(self) -> None:
-        key, now = ec.generate_private_key(ec.SECP256R1()), datetime.now(UTC)
+        key = ec.generate_private_key(ec.SECP256R1())
+        now = datetime.now(UTC)
         name = f"kvstore authority {secrets.token_hex(4)}"  # two of one name are mistaken for each other
         draft = _draft(name, key, now, now + timedelta(AUTHORITY_DAYS), signs=True).issuer_name(_subject(name))
         self.folder.mkdir(parents=True, exist_ok=True)
         self._save("ca", draft.sign(key, hashes.SHA256()), key)
 
     def _issue(self, name: str, hosts: tuple[str, ...], days: float, since: datetime | None) -> Issued:
-        key, since = ec.generate_private_key(ec.SECP256R1()), since or datetime.now(UTC)
+        key = ec.generate_private_key(ec.SECP256R1())
+        since = since or datetime.now(UTC)
         until = min(since + timedelta(days), self._certificate.not_valid_after_utc)
         draft = (
             _draft(name, key, since, until, signs=False)

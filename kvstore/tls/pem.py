@@ -22,7 +22,8 @@ from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from kvstore.api.text_files import read_text, shown_path
 
-AS_SERVER, AS_CLIENT = ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH
+AS_SERVER = ExtendedKeyUsageOID.SERVER_AUTH
+AS_CLIENT = ExtendedKeyUsageOID.CLIENT_AUTH
 _BLOCK = re.compile(r"-----BEGIN ([A-Z0-9 ]+)-----.*?-----END \1-----", re.DOTALL)
 MALFORMED = (ValueError, x509.DuplicateExtension, x509.UnsupportedGeneralNameType)
 """What a certificate raises when it is first asked for extensions that are."""
@@ -44,7 +45,8 @@ def read_certificates(path: Path) -> list[x509.Certificate]:
 
 def read_pair(cert: Path, key: Path) -> tuple[list[x509.Certificate], PrivateKeyTypes]:
     """The certificate of the key, followed by the rest of its chain; and the key."""
-    chain, private = read_certificates(cert), _read_key(key)
+    chain = read_certificates(cert)
+    private = _read_key(key)
     try:
         own = next((one for one in chain if one.public_key() == private.public_key()), None)
     except (ValueError, UnsupportedAlgorithm):
@@ -146,7 +148,9 @@ def may_serve(certificate: x509.Certificate, usage: x509.ObjectIdentifier) -> bo
 
 def out_of_date(certificate: x509.Certificate) -> str | None:
     """Why it is not valid now, as the end of a sentence about it."""
-    now, begins, ends = datetime.now(UTC), certificate.not_valid_before_utc, certificate.not_valid_after_utc
+    now = datetime.now(UTC)
+    begins = certificate.not_valid_before_utc
+    ends = certificate.not_valid_after_utc
     if now > ends:
         return f"has expired ({ends:%Y-%m-%d %H:%M} UTC): renew it"
     if now < begins:

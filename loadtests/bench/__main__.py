@@ -79,7 +79,8 @@ def measure(side: Side, case: Case, seconds: float) -> Figures:
         return patient(side.addresses, [script(work, number) for number in range(case.clients)], seconds)
 
     before = closed().goodput if case.times else 0.0
-    pids, had_s = list(side.pids), cpu_s(side.pids)
+    pids = list(side.pids)
+    had_s = cpu_s(side.pids)
     if rate := case.rate or before * case.times:
         tally = _at_fixed_rate(side, case, scripts.numbered(script(work, 0)), rate, seconds)
     else:
@@ -219,7 +220,8 @@ def main(
     beside = beside or ("etcd" if shutil.which("etcd") else "none")
     cases = [case for case in CASES if not groups or case.group in groups]
     if quick:
-        rounds, seconds = 1, min(seconds, 1.0)
+        rounds = 1
+        seconds = min(seconds, 1.0)
         cases = [replace(case, keys=min(case.keys, QUICK_KEYS)) for case in cases]
     results: dict[str, dict[str, Figures]] = {}
     with Console(stderr=True).status("") as status:

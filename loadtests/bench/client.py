@@ -40,7 +40,8 @@ CALLERS = (1, 64)
 VALUE = b"v" * 255
 FILL_BATCH = 100
 """etcd accepts at most 128 operations in a transaction."""
-LOCK_TTL_S, ETCD_LEASE_S = 10, 3_600
+LOCK_TTL_S = 10
+ETCD_LEASE_S = 3_600
 WARM_UP_S = 0.2
 
 Call = Callable[[int], Awaitable[object]]
@@ -51,7 +52,8 @@ class KvstoreCalls:
     """The measured calls on kvstore."""
 
     def __init__(self, client: kvstore.AsyncClient, keys: Sequence[str]) -> None:
-        self._client, self._key = client, partial(random.choice, keys)
+        self._client = client
+        self._key = partial(random.choice, keys)
 
     async def fill(self, keys: Sequence[str]) -> None:
         for result in await self._client.batch([kvstore.Put(key, VALUE) for key in keys]):
@@ -81,7 +83,8 @@ class EtcdCalls:
     """Return the equivalent calls for etcd. The callers are spread over one client per member."""
 
     def __init__(self, clients: Sequence[Any], keys: Sequence[str]) -> None:
-        self._clients, self._key = clients, partial(random.choice, [key.encode() for key in keys])
+        self._clients = clients
+        self._key = partial(random.choice, [key.encode() for key in keys])
         self._leases: dict[int, Any] = {}
 
     def _client_of(self, caller: int) -> Any:
@@ -98,7 +101,8 @@ class EtcdCalls:
         _require(await self._client_of(caller).get(self._key()), "a key is missing in etcd")
 
     async def cas(self, caller: int) -> None:
-        client, key = self._client_of(caller), self._key()
+        client = self._client_of(caller)
+        key = self._key()
         is_unchanged = client.transactions.mod(key) == (await client.get(key)).mod_revision
         await client.transaction([is_unchanged], [client.transactions.put(key, VALUE)], [])
 
@@ -109,10 +113,12 @@ class EtcdCalls:
 
     async def lock(self, caller: int) -> None:
         """Use etcd's cheapest lock: create a key under a lease that the caller keeps, and delete it."""
-        client, key = self._client_of(caller), b"lock/%d" % caller
+        client = self._client_of(caller)
+        key = b"lock/%d" % caller
         if caller not in self._leases:  # This happens during the warm-up.
             self._leases[caller] = await client.lease(ETCD_LEASE_S)
-        is_free, take = client.transactions.create(key) == 0, client.transactions.put(key, b"", self._leases[caller])
+        is_free = client.transactions.create(key) == 0
+        take = client.transactions.put(key, b"", self._leases[caller])
         is_taken, _ = await client.transaction([is_free], [take], [])
         _require(is_taken, "a free lock was refused by etcd")
         await client.delete(key)
@@ -225,7 +231,8 @@ def main() -> None:
 @click.option("--keys", type=click.IntRange(1), default=10_000, help="The number of keys that the calls choose from.")
 def calls_command(names: tuple[str, ...], rounds: int, seconds: float, keys: int) -> None:
     """Compare call rates with etcd's, for 1 and 64 callers. All calls are measured unless some are named."""
-    headings, caption = ["call", "callers", "kvstore/s"], "Calls per second of the Python client with its defaults."
+    headings = ["call", "callers", "kvstore/s"]
+    caption = "Calls per second of the Python client with its defaults."
     if missing := _why_no_etcd():
         caption += f" {missing}, so only kvstore was measured."
     else:
@@ -242,7 +249,8 @@ def calls_command(names: tuple[str, ...], rounds: int, seconds: float, keys: int
 def cpu_command(rounds: int, gets: int) -> None:
     """Compare the client's processor time per get with a bare aiohttp request's. One caller shares no requests."""
     with sides("none", 3) as (nodes,):
-        urls, key = _urls(nodes), "bench"
+        urls = _urls(nodes)
+        key = "bench"
         with kvstore.connect(urls) as client:
             client.put(key, VALUE)
         clients = {

@@ -79,7 +79,8 @@ def _rate(call: Call, threads: int, seconds: float) -> float:
     start = threading.Barrier(threads, action=lambda: started_s.append(time.perf_counter()))
 
     def run(thread: int) -> int:
-        first, done = thread * len(KEYS) // threads, 0
+        first = thread * len(KEYS) // threads
+        done = 0
         start.wait()
         deadline_s = started_s[0] + seconds
         while not done or time.perf_counter() < deadline_s:

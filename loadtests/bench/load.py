@@ -128,7 +128,9 @@ class _Patient(asyncio.Protocol):
     """Goes through its script, until that ends or it is stopped."""
 
     def __init__(self, script: Script, tally: Tally, is_over: asyncio.Future[None]) -> None:
-        self._script, self._tally, self._is_over = script, tally, is_over
+        self._script = script
+        self._tally = tally
+        self._is_over = is_over
         self._buffer = b""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -177,7 +179,8 @@ class _Patient(asyncio.Protocol):
 async def _patient(
     addresses: Addresses, scripts: list[Script], seconds: float | None, tls: ssl.SSLContext | None
 ) -> Tally:
-    loop, tally = asyncio.get_running_loop(), Tally(0.0)
+    loop = asyncio.get_running_loop()
+    tally = Tally(0.0)
     ends = [loop.create_future() for _ in scripts]
     clients = []
     for number, (script, end) in enumerate(zip(scripts, ends, strict=True)):
@@ -209,8 +212,11 @@ class _Connection(asyncio.Protocol):
 
     def __init__(self, load: Impatient, host: int, number: int = -1, due_s: float = 0.0) -> None:
         """number: of the request that it is made for; -1: none yet."""
-        self._load, self.host, self._buffer = load, host, b""
-        self.number, self.due_s = number, due_s
+        self._load = load
+        self.host = host
+        self._buffer = b""
+        self.number = number
+        self.due_s = due_s
         self.transport: asyncio.Transport | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -218,7 +224,8 @@ class _Connection(asyncio.Protocol):
 
     def send(self, number: int, due_s: float, request: bytes) -> None:
         assert self.transport is not None
-        self.number, self.due_s = number, due_s
+        self.number = number
+        self.due_s = due_s
         self.transport.write(request)
 
     def data_received(self, data: bytes) -> None:
@@ -249,8 +256,12 @@ class Impatient:
         on_end: OnEnd = lambda number, status: None,
     ) -> None:
         """rate: requests per second over all addresses, which take turns."""
-        self._addresses, self._make, self._rate, self._patience_s = addresses, make, rate, patience_s
-        self._connections_max, self._on_end = connections_max, on_end
+        self._addresses = addresses
+        self._make = make
+        self._rate = rate
+        self._patience_s = patience_s
+        self._connections_max = connections_max
+        self._on_end = on_end
         self._idle: list[list[_Connection]] = [[] for _ in addresses]
         self._turn = cycle(range(len(addresses)))
         self._waiting: dict[int, _Connection] = {}
@@ -271,7 +282,8 @@ class Impatient:
 
     async def run(self) -> Tally:
         """Sends for so many seconds, and waits until each is answered or given up."""
-        began_s, sent = time.perf_counter(), 0
+        began_s = time.perf_counter()
+        sent = 0
         next_sweep_s = began_s
         total = int(self._rate * self.tally.seconds)
         while sent < total or self._waiting:
@@ -327,7 +339,8 @@ class Impatient:
 
     def answered(self, connection: _Connection, status: int, may_retry: bool, stays: bool) -> None:
         """An answer came."""
-        number, connection.number = connection.number, -1
+        number = connection.number
+        connection.number = -1
         if self._waiting.pop(number, None) is not None:
             now_s = time.perf_counter()
             if (took_s := now_s - connection.due_s) > self._patience_s:

@@ -26,7 +26,10 @@ def held_dead(addresses: Addresses) -> int:
 
 def quick_after_s(addresses: Addresses) -> float:
     """Puts one key after another until several in a row were quick; how long until the first of those was done."""
-    began_s, quick, number, first_s = time.perf_counter(), 0, 0, 0.0
+    began_s = time.perf_counter()
+    quick = 0
+    number = 0
+    first_s = 0.0
     while quick < QUICK_ONES:
         sent_s = time.perf_counter()
         if sent_s - began_s > RECOVERED_S_MAX:
@@ -35,7 +38,8 @@ def quick_after_s(addresses: Addresses) -> float:
             status, _ = _ask(addresses[number % len(addresses)], "PUT", f"/v1/kv/after{number}")
         except OSError:
             status = 0
-        now_s, number = time.perf_counter(), number + 1
+        now_s = time.perf_counter()
+        number = number + 1
         quick = quick + 1 if status == 200 and now_s - sent_s <= QUICK_S else 0
         if quick == 1:
             first_s = now_s - began_s

@@ -68,14 +68,16 @@ def get(work: Work, number: int) -> Script:
 
 def put(work: Work, number: int) -> Script:
     """Puts of random keys."""
-    dice, value = Random(number), b"x" * work.value_bytes
+    dice = Random(number)
+    value = b"x" * work.value_bytes
     while True:
         yield _request("PUT", _kv_path(work, work.key(dice.randrange(work.keys))), value, work.headers)
 
 
 def mixed(work: Work, number: int) -> Script:
     """A put, a get, and so on."""
-    puts, gets = put(work, number), get(work, number)
+    puts = put(work, number)
+    gets = get(work, number)
     while True:
         yield next(puts)
         yield next(gets)
@@ -83,7 +85,8 @@ def mixed(work: Work, number: int) -> Script:
 
 def compare_and_set(work: Work, number: int) -> Script:
     """Puts of one key on condition of the version that it had last: a refusal tells the new one."""
-    value, condition = b"x" * work.value_bytes, "If-None-Match: *\r\n"
+    value = b"x" * work.value_bytes
+    condition = "If-None-Match: *\r\n"
     while True:
         told = _body((yield _request("PUT", _kv_path(work, work.key(0)), value, condition)))
         condition = f'If-Match: "{told["version"]}"\r\n' if told.get("version") else "If-None-Match: *\r\n"
@@ -112,7 +115,8 @@ def lock(work: Work, number: int) -> Script:
 
 def etcd_get(work: Work, number: int) -> Script:
     """Ranges of one random key."""
-    dice, is_serializable = Random(number), work.level != "strong"
+    dice = Random(number)
+    is_serializable = work.level != "strong"
     while True:
         key = _base64(work.key(dice.randrange(work.keys)))
         yield _post("/v3/kv/range", {"key": key, "serializable": is_serializable})
@@ -120,7 +124,8 @@ def etcd_get(work: Work, number: int) -> Script:
 
 def etcd_put(work: Work, number: int) -> Script:
     """Puts of random keys."""
-    dice, value = Random(number), _base64("x" * work.value_bytes)
+    dice = Random(number)
+    value = _base64("x" * work.value_bytes)
     while True:
         yield _post("/v3/kv/put", {"key": _base64(work.key(dice.randrange(work.keys))), "value": value})
 

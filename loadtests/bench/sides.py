@@ -29,7 +29,9 @@ from loadtests.cluster import fresh_cluster, started
 
 BARE = "bare route"
 READY_S_MAX = 30.0
-ETCD_OFFSET, ETCD_PEER_OFFSET, BARE_OFFSET = 20, 40, 60
+ETCD_OFFSET = 20
+ETCD_PEER_OFFSET = 40
+BARE_OFFSET = 60
 """Above the base port, where kvstore's nodes are; their peers are a hundred above it."""
 ETCD_QUOTA_BYTES = 8 << 30
 """The default, 2 GiB, would end runs with large values."""

@@ -23,9 +23,11 @@ COMMANDS = ("put greeting hello", "get greeting", "incr visits", "delete unused"
 
 def _run(command: Sequence[str], environment: Mapping[str, str]) -> tuple[float, float]:
     """Run the command, and return its elapsed time and its processor time in milliseconds."""
-    before, began_s = resource.getrusage(resource.RUSAGE_CHILDREN), time.perf_counter()
+    before = resource.getrusage(resource.RUSAGE_CHILDREN)
+    began_s = time.perf_counter()
     subprocess.run(command, env=environment, stdout=subprocess.DEVNULL, check=True)
-    elapsed_s, after = time.perf_counter() - began_s, resource.getrusage(resource.RUSAGE_CHILDREN)
+    elapsed_s = time.perf_counter() - began_s
+    after = resource.getrusage(resource.RUSAGE_CHILDREN)
     return 1000 * elapsed_s, 1000 * (after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime)
 
 

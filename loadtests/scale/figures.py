@@ -65,7 +65,8 @@ def figures_of(sizes: Iterable[int], partitions: int) -> Iterator[Figures]:
     """Of a cluster that begins as one node and grows from each of these sizes to the next."""
     grown: Sets = [("n1",)] * partitions
     for nodes in sizes:
-        zones, more = _zones(nodes), _zones(nodes + 1)
+        zones = _zones(nodes)
+        more = _zones(nodes + 1)
         founded = [replica_set(partition, zones, REPLICAS) for partition in range(partitions)]
         grown = rearranged(grown, zones, REPLICAS, joining=zones.keys() - chain(*grown))
         joined = rearranged(grown, more, REPLICAS, joining=more.keys() - zones)
@@ -107,7 +108,8 @@ def _plan(names: list[str], before: Sets, after: Sets) -> Plan:
     for partition, (old, new) in enumerate(zip(before, after, strict=True)):
         for source in set(old) - set(new):
             given[source].append(partition)
-    had, has = _held(before), _held(after)
+    had = _held(before)
+    has = _held(after)
     shares = tuple(Share(name, "", "stays", True, had[name], has[name]) for name in names)
     transfers = tuple(Transfer(source, names[-1], tuple(some), LARGE, LARGE) for source, some in given.items())
     return Plan(ID, EPOCH, (f"join {names[-1]}",), REPLICAS, REPLICAS, shares, transfers, has[names[-1]], LARGE, LARGE)

@@ -175,14 +175,17 @@ class DirectReader:
         return connection
 
     def _drop_snapshot(self) -> None:
-        snapshot, self._snapshot, self._unchanged_reads = self._snapshot, None, 0
+        snapshot = self._snapshot
+        self._snapshot = None
+        self._unchanged_reads = 0
         if snapshot is not None:
             with suppress(sqlite3.Error):
                 snapshot.connection.close()
 
     def _disconnect(self) -> None:
         self._drop_snapshot()
-        locked, self._locked = self._locked, None
+        locked = self._locked
+        self._locked = None
         if locked is not None:
             with suppress(sqlite3.Error):
                 locked.close()

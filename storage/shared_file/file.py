@@ -34,7 +34,8 @@ from kvstore.storage.sqlite.writer import DAMAGE, apply_settings, pragma
 T = TypeVar("T")
 
 _BUSY = (sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED)
-LOOKS_MAX, LOOK_AGAIN_S = 40, 0.05
+LOOKS_MAX = 40
+LOOK_AGAIN_S = 0.05
 """How often, and at which interval, a file is looked into that may be in the making: that takes some milliseconds."""
 _NOT_OURS = (sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_CANTOPEN, sqlite3.SQLITE_PERM, sqlite3.SQLITE_READONLY)
 
@@ -293,7 +294,8 @@ class SharedFile:
         return FileFailed(f"{self.path} could not be read or written: {error}; nothing was written")
 
     def _disconnect(self) -> None:
-        connection, self._connection = self._connection, None
+        connection = self._connection
+        self._connection = None
         if connection is not None:
             with suppress(sqlite3.Error):
                 connection.close()

@@ -44,7 +44,8 @@ def _mounts() -> str:
 
 def _file_system_in(mounts: str, path: str) -> str:
     """Return the type of the last and longest of the mounts above the path, or "" if there is none."""
-    best, kind = "", ""
+    best = ""
+    kind = ""
     for line in mounts.splitlines():
         mount, dash, about = line.partition(" - ")
         fields = mount.split(" ")
@@ -53,5 +54,6 @@ def _file_system_in(mounts: str, path: str) -> str:
         point = _ESCAPE.sub(lambda escape: chr(int(escape[1], 8)), fields[4])
         is_above = path == point or path.startswith(point.rstrip("/") + "/")
         if is_above and len(point) >= len(best):
-            best, kind = point, about.split(" ")[0]
+            best = point
+            kind = about.split(" ")[0]
     return kind

@@ -47,7 +47,8 @@ class WriteQueue:
 
     def __init__(self, file: SharedFile, schedule: Callable[[Callable[[], None]], object]) -> None:
         """schedule: runs functions on one thread, in the order in which it gets them."""
-        self._file, self._schedule = file, schedule
+        self._file = file
+        self._schedule = schedule
         self._waiting: deque[_Write] = deque()
 
     def submit(self, work: Callable[[Writing], T]) -> Future[T]:

@@ -145,8 +145,10 @@ class Writing(Reading):
         An error undoes only this work's changes. SQLite's own errors are raised instead of returned, because SQLite
         may have rolled back the whole transaction.
         """
-        was_dirty, self.is_dirty = self.is_dirty, False
-        result, failure = None, None
+        was_dirty = self.is_dirty
+        self.is_dirty = False
+        result = None
+        failure = None
         self._connection.execute("SAVEPOINT one_write")
         try:
             result = work(self)
@@ -155,9 +157,11 @@ class Writing(Reading):
         except Exception as error:
             self._connection.execute("ROLLBACK TO one_write")
             vars(self).pop("changes", None)  # the work may have created the table of changes
-            failure, self.is_dirty = error, False
+            failure = error
+            self.is_dirty = False
         self._connection.execute("RELEASE one_write")
-        has_changes, self.is_dirty = self.is_dirty, self.is_dirty or was_dirty
+        has_changes = self.is_dirty
+        self.is_dirty = self.is_dirty or was_dirty
         return result, failure, has_changes
 
     def finish(self) -> None:

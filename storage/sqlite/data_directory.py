@@ -31,7 +31,8 @@ What is found damaged while a node starts is set aside at once. What a commit or
 the next start, for this note; until then the process that met it takes part in nothing, or has ended.
 """
 
-_PAGES, _PAGES_AT = Struct("=II"), 16
+_PAGES = Struct("=II")
+_PAGES_AT = 16
 """Of the log, and of the database with all that is in the log: where the log's index says so.
 https://sqlite.org/walformat.html#the_wal_index_header"""
 
@@ -134,7 +135,8 @@ class DataFolder:
                 with contextlib.suppress(OSError):  # no room
                     self.condemn("it is being set aside")
             number = next(n for n in count(1) if not (self.path / f"{DATABASE_NAME}.damaged-{n}").exists())
-            log, log_index = f"{DATABASE_NAME}-wal", f"{DATABASE_NAME}-shm"
+            log = f"{DATABASE_NAME}-wal"
+            log_index = f"{DATABASE_NAME}-shm"
             for name in (DATABASE_NAME, log, log_index, CUT_LOG_NAME, CONDEMNED_NAME):
                 if (self.path / name).exists():
                     (self.path / name).rename(self.path / f"{name}.damaged-{number}")

@@ -42,7 +42,8 @@ T = TypeVar("T")
 
 IDLE_S = 0.02
 """Nothing was written for so long: there is time for other work."""
-PACE_MIN, PACE_MAX = 0.6, 1.4
+PACE_MIN = 0.6
+PACE_MAX = 1.4
 """The replicas of a key have the same to write, and would all come to its rows, and to the checkpoint behind them, at
 the same moment. At paces of their own a majority goes on while one is at it: a tenth of a second, now and then."""
 PAGE_CACHE_BYTES_MAX = 32 * 1024 * 1024
@@ -70,10 +71,12 @@ class SqliteEngine:
         # The writer's thread. A whole transaction is one call: no other task's statement comes in between.
         self._thread: Worker | None = None
         self._reader: Reader | None = None
-        self.incarnation, self.commit_sequence = "", 0
+        self.incarnation = ""
+        self.commit_sequence = 0
         self.facts: dict[str, bytes] = {}
         self.leaves: dict[int, int] = {}
-        self._journal, self._pace = StateJournal({}, 0, JournalSlots()), 1.0
+        self._journal = StateJournal({}, 0, JournalSlots())
+        self._pace = 1.0
         self._under_way: asyncio.Future[None] | None = None
         """Done when the transaction that is being written is on disk, or undone."""
         self._fold_timer: asyncio.TimerHandle | None = None
@@ -102,7 +105,8 @@ class SqliteEngine:
         self._thread = Worker("kvstore-writer")
         try:
             await self._in_thread(self._writer.open)
-            self.incarnation, self.commit_sequence = self._writer.incarnation, self._writer.commit_sequence
+            self.incarnation = self._writer.incarnation
+            self.commit_sequence = self._writer.commit_sequence
             self.facts, self.leaves = dict(self._writer.facts), self._writer.leaf_sums.current()
             self._pace = _pace_of(self.incarnation)
             self._journal = StateJournal(
@@ -150,7 +154,9 @@ class SqliteEngine:
 
     async def describe(self, keys: Sequence[bytes]) -> list[ScanEntry]:
         """See Engine."""
-        reader, entries, rest = self._usable_reader(), [], []
+        reader = self._usable_reader()
+        entries = []
+        rest = []
         for key in keys:
             if (state := self._journal.get(key)) is None:
                 rest.append(key)
@@ -307,7 +313,8 @@ class SqliteEngine:
 
     def _committed(self, batch: Batch, plan: Plan, outcome: int | BaseException) -> None:
         self._note_failure(outcome)
-        under_way, self._under_way = self._under_way, None
+        under_way = self._under_way
+        self._under_way = None
         if under_way is not None:
             under_way.set_result(None)
         if isinstance(outcome, int):
@@ -320,7 +327,8 @@ class SqliteEngine:
 
     def _fold_in_time(self) -> None:
         if self._fold_timer is None and self._closing is None and not self._journal.is_empty:
-            after_s, last = FOLD_AFTER_S * self._pace, self._journal.last
+            after_s = FOLD_AFTER_S * self._pace
+            last = self._journal.last
             self._fold_timer = asyncio.get_running_loop().call_later(after_s, self._fold_if_quiet, last)
 
     def _fold_if_quiet(self, last: int) -> None:

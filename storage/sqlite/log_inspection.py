@@ -45,12 +45,14 @@ _HEADER = Struct(">IIII8sII")
 _HEADER_BYTES = 32
 _FRAME = Struct(">II8sII")
 _FRAME_BYTES = 24
-_MAGIC_LITTLE, _MAGIC_BIG = 0x377F0682, 0x377F0683
+_MAGIC_LITTLE = 0x377F0682
+_MAGIC_BIG = 0x377F0683
 _FORMAT = 3_007_000
 _PAGE_BYTES_USUAL = 4096
 _PAGE_BYTES = [1 << power for power in range(9, 17)]
 _MASK = 0xFFFF_FFFF
-INDEX_HEADER, _INDEX = Struct("=48s48sI"), Struct("=16xI12x8s8x")
+INDEX_HEADER = Struct("=48s48sI")
+_INDEX = Struct("=16xI12x8s8x")
 """https://sqlite.org/walformat.html#the_wal_index_header"""
 
 _FRAMES_PER_BLOCK = 512
@@ -219,7 +221,8 @@ def _frames_of(log: bytes, header: _Header) -> Iterator[_Frame]:
     chain = _Chain(header.page_bytes)
     befores = [header.checksum]
     """What the checksum of the frame before may have been: where it is lost, what it says and what it should say."""
-    was_own, searched = True, 0
+    was_own = True
+    searched = 0
     parts = _checksums_from_zero(log, header, len(heads))
     for place, ((_, database_pages, salts, *found), part) in enumerate(zip(heads, parts, strict=True)):
         stored = found[0], found[1]

@@ -131,7 +131,8 @@ class Reader:
         while True:
             rows = await self._fetch_step(sql, (start, *bounds, step), room)
             for row in rows:
-                state, size = state_of(row), row[SIZE]
+                state = state_of(row)
+                size = row[SIZE]
                 if isinstance(state, ReplicaState) and state.record is None:
                     continue  # there is only a promise
                 if len(entries) >= limit or (values and entries and value_bytes >= value_bytes_max):
@@ -245,7 +246,8 @@ class _Connection:
     """To the committed rows, in a thread of its own."""
 
     def __init__(self, database: Path, cache_bytes: int) -> None:
-        self._database, self._cache_bytes = database, cache_bytes
+        self._database = database
+        self._cache_bytes = cache_bytes
         self._connection: sqlite3.Connection | None = None
         self._thread = Worker("kvstore-reader")
         self._is_closed = False

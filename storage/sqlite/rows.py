@@ -23,10 +23,12 @@ from kvstore.storage.sqlite.integrity import header_checksum, hint_checksum, sea
 Row = tuple[Any, ...]
 """A row as SQLite gives it: of any types, until its checksum has been verified."""
 
-CHECKSUM, _CHECKSUM_IN_KEPT = 9, 8
+CHECKSUM = 9
+_CHECKSUM_IN_KEPT = 8
 SIZE = 10
 """Where a row that was read has the size of its value, None for a tombstone; the value, if asked for, follows."""
-_VALUE, _HISTORY = SIZE + 1, SIZE + 2
+_VALUE = SIZE + 1
+_HISTORY = SIZE + 2
 """A row of `records` that is read with its value also has its history column."""
 
 _ANY_TEXT = "surrogatepass"  # every Python string is storable: a header's stray bytes must not stop the writer
@@ -60,11 +62,13 @@ def text_of(content: bytes) -> str:
 
 def record_row(key: bytes, state: ReplicaState) -> Row:
     """The row of `records` for this state, in the order of its columns."""
-    promised, record = state.promised, state.record
+    promised = state.promised
+    record = state.record
     if record is None:
         return (key, promised, 0, 0, 0, b"", 0, None, 0, header_checksum(key, promised, *_NO_RECORD), None)
     assert record.ballot > 0, "ballot 0 stands for no record"
-    kind, value = record.content_type.encode("utf-8", _ANY_TEXT), record.value
+    kind = record.content_type.encode("utf-8", _ANY_TEXT)
+    value = record.value
     fences = pack_fences(record.fences) if record.fences else None
     header = (key, promised, record.ballot, record.origin, record.weak, kind, record.expires_at_ms, fences)
     of_value = value_checksum(value)
@@ -148,7 +152,9 @@ def listed_row(row: Row) -> engine.Row:
 def damage_of(row: Row) -> str | None:
     """What is wrong with a row, as the end of a sentence; None for a sound one."""
     covered: list[Any] = [*row[:9], row[SIZE]]
-    checksum_of_value, checksum, size = row[8], row[9], row[SIZE]
+    checksum_of_value = row[8]
+    checksum = row[9]
+    size = row[SIZE]
     try:
         if header_checksum(*covered) != checksum:
             return "does not match its checksum: its ballots, type, expiry or fences have changed on disk"

@@ -78,7 +78,8 @@ class _Look(NamedTuple):
 async def scrub_step(fetch: Fetch, after: int, limit: int) -> ScrubPage:
     """See Engine.scrub."""
     rotten: list[Rot] = []
-    checked, last = 0, after
+    checked = 0
+    last = after
     while checked < limit:
         count = min(ROWS_PER_STEP, limit - checked)
         step = await _look_at(fetch, last, count)
@@ -102,7 +103,8 @@ async def _look_at(fetch: Fetch, after: int, count: int) -> ScrubPage:
     # The row behind the last tells, too.
     if any(number >= behind for number, behind in pairwise([after, *(look.number for look in looks)])):
         return await _look_around_damage(fetch, after, count)
-    has_more, looks = len(looks) > count, looks[:count]
+    has_more = len(looks) > count
+    looks = looks[:count]
     rotten = [await _rot_of(fetch, look, look.damage) for look in looks if look.damage is not None]
     return ScrubPage(len(looks), rotten, looks[-1].number if has_more else None)
 
@@ -120,7 +122,8 @@ async def _look_around_damage(fetch: Fetch, after: int, count: int) -> ScrubPage
             reason = f"the rows behind number {after} can't be read, nor skipped ({error}); {_UNREADABLE}"
     else:
         return ScrubPage(0, [Rot(-1, None, reason)], None)
-    has_more, numbers = len(numbers) > count, numbers[:count]
+    has_more = len(numbers) > count
+    numbers = numbers[:count]
     rotten = []
     for number, key in numbers:
         rot = await _look_at_one(fetch, number, key)

@@ -270,7 +270,8 @@ class Writer:
         self._looked_at = pages
         if pages < self._held_open_at:
             self._held_open_at = 0
-        size, (free, _) = pages * schema.PAGE_BYTES, self._folder.free_bytes()
+        size = pages * schema.PAGE_BYTES
+        (free, _) = self._folder.free_bytes()
         is_room_held = self._hold_room()
         is_due = size > schema.WAL_BYTES_MAX or size > free // 2 or not is_room_held
         if is_due and (not self._held_open_at or pages >= self._held_open_at + schema.WAL_CHECKPOINT_PAGES):

@@ -16,7 +16,7 @@ from tests.support.ports import PortBlock
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     for item in items:
-        if "tests/e2e/cluster/" in item.path.as_posix():
+        if "tests/e2e/" in item.path.as_posix():
             item.add_marker(pytest.mark.cluster)
 
 

@@ -124,7 +124,8 @@ def run(seeds: range, jobs: int) -> Iterator[Ended]:
 
 def campaign(first: int, seeds: int, jobs: int) -> Totals:
     """Runs them all with a bar on stderr."""
-    totals, began_s = Totals(), perf_counter()
+    totals = Totals()
+    began_s = perf_counter()
     for ended in run(range(first, first + seeds), jobs):
         totals.add(ended)
         if ended.broken:

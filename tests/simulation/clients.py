@@ -95,8 +95,12 @@ class Client:
     """One client. Draws from a generator of its own, so that what it asks does not depend on the others."""
 
     def __init__(self, world: World, name: str, seed: int) -> None:
-        self.world, self.name, self.random = world, name, Random(seed)
-        self.options, self.journal, self.loop = world.options, world.journal, world.loop
+        self.world = world
+        self.name = name
+        self.random = Random(seed)
+        self.options = world.options
+        self.journal = world.journal
+        self.loop = world.loop
         self.known: dict[str, tuple[str | None, int]] = {}
         """Key -> value and version as it last read them."""
         self._series = Series()
@@ -152,7 +156,8 @@ class Client:
 
     async def run(self) -> None:
         """Asks until the load ends."""
-        options, random = self.options, self.random
+        options = self.options
+        random = self.random
         weights = (
             options.reads,
             options.puts,
@@ -181,10 +186,12 @@ class Client:
     async def burst(self) -> None:
         """Plain writes of one key, more than its primary begins at once; now and then something else among them."""
         random = self.random
-        key, hosts = f"k{random.randrange(self.options.keys)}", [self.node() for _ in range(random.choice((1, 1, 3)))]
+        key = f"k{random.randrange(self.options.keys)}"
+        hosts = [self.node() for _ in range(random.choice((1, 1, 3)))]
         works: list[Coroutine[Any, Any, Any]] = []
         for number in range(random.randint(3, BURST_MAX)):
-            process, host = f"{self.name}.{number}", random.choice(hosts)
+            process = f"{self.name}.{number}"
+            host = random.choice(hosts)
             other = random.random()
             if other < 0.05:
                 works.append(self.read(process, host, key))
@@ -196,7 +203,9 @@ class Client:
 
     async def batch(self) -> None:
         """Writes of several keys through one node, that go together as far as one node is their primary."""
-        random, options, host = self.random, self.options, self.node()
+        random = self.random
+        options = self.options
+        host = self.node()
         written: list[tuple[Operation, WriteRequest]] = []
         for number, key in enumerate(random.sample(range(options.keys), random.randint(1, min(options.keys, 6)))):
             value, version = self.known.get(f"k{key}", (None, 0))
@@ -218,7 +227,8 @@ class Client:
     async def once(self, kind: str, process: str) -> None:
         """One operation."""
         random = self.random
-        key, host = f"k{random.randrange(self.options.keys)}", self.node()
+        key = f"k{random.randrange(self.options.keys)}"
+        host = self.node()
         if kind == "read":
             await self.read(process, host, key)
         elif kind == "weak-read":
@@ -319,7 +329,8 @@ class Client:
 
     async def retried(self, host: int, send: Callable[[ClusterNode, RequestId], Coroutine[Any, Any, Any]]) -> Any:
         """Send one write with a request id several times, as a client and a proxy would. Return its one outcome."""
-        random, series = self.random, self._series
+        random = self.random
+        series = self._series
         number = series.next_number
         series.next_number += 1
         series.unfinished[number] = None
@@ -354,8 +365,10 @@ class Client:
         fence: Fence | None = None,
     ) -> tuple[Operation, WriteRequest]:
         """What the journal is told of a write, and what is asked for it."""
-        options, random = self.options, self.random
-        is_strong, is_all = level is Level.STRONG, random.random() < options.w_all
+        options = self.options
+        random = self.random
+        is_strong = level is Level.STRONG
+        is_all = random.random() < options.w_all
         kind = "delete" if value is None else "put"
         if condition is not ALWAYS:
             kind = "cas"
@@ -438,12 +451,19 @@ class Holder(Client):
 
     async def once_locked(self) -> None:
         """One lock, from asking to letting go."""
-        world, random, options, loop = self.world, self.random, self.options, self.loop
-        lock, host, ttl_s = f"l{random.randrange(2)}", self.node(), random.choice((1.0, 2.0, 5.0))
+        world = self.world
+        random = self.random
+        options = self.options
+        loop = self.loop
+        lock = f"l{random.randrange(2)}"
+        host = self.node()
+        ttl_s = random.choice((1.0, 2.0, 5.0))
         world.values += 1
         token = token_digest(f"{self.name}/{world.values}")
-        wish, wait_s = Wish(self.name, token, int(ttl_s * 1000)), random.choice((0.0, 0.0, 2.0, 8.0))
-        connection, began_s = Connection(), loop.time()
+        wish = Wish(self.name, token, int(ttl_s * 1000))
+        wait_s = random.choice((0.0, 0.0, 2.0, 8.0))
+        connection = Connection()
+        began_s = loop.time()
         asked = world.journal.moment(began_s)
         outcome = await self.ask(
             host,
@@ -520,9 +540,12 @@ class Voter(Client):
 
     async def once_voted(self) -> None:
         """One proposal, or one look."""
-        world, random, timeout_s = self.world, self.random, self.options.timeout_s
+        world = self.world
+        random = self.random
+        timeout_s = self.options.timeout_s
         world.values += 1
-        name, host = f"q{world.values // 8}", self.node()
+        name = f"q{world.values // 8}"
+        host = self.node()
         if random.random() < 0.3:
             name = f"q{random.randrange(world.values // 8 + 1)}"
             was_decided = name in world.votes.winners

@@ -19,14 +19,19 @@ QUIET = Options(clients=0, timeout_s=5.0, duration_s=600.0, sweep_every_s=2.0)
 FATES = ("killed", "power-cut", "paused", "restarted")
 STEPS = 8
 """The proposals of a transfer: three keys are locked, it is decided, they are unlocked, and the decision is closed."""
-BLOCKED_S_MAX, MOMENT_S, END_S = 2.0, 0.02, 60.0
+BLOCKED_S_MAX = 2.0
+MOMENT_S = 0.02
+END_S = 60.0
 
 
 async def fail(world: World, machine: Machine, fate: str, step: int, transfers: int = 1) -> asyncio.Future[Any]:
     """So many steps of the transfers are done when it meets its fate. Gives what waits for their answers."""
     await world.until(lambda: not world.what_members_do(), END_S, "all are fit")
-    context, steps, reached = machine.process.node.context, count(), asyncio.Event()
-    submit, client = context.submit, Transactor(world, "doomed", step)
+    context = machine.process.node.context
+    steps = count()
+    reached = asyncio.Event()
+    submit = context.submit
+    client = Transactor(world, "doomed", step)
 
     def submit_or_hesitate(key: bytes, change: Any, *more: Any) -> None:
         if isinstance(change, TransactionStep) and next(steps) >= step:
@@ -64,7 +69,8 @@ async def block_nobody(world: World, fate: str, steps: range = range(1, STEPS), 
 
 async def lock_again(world: World) -> None:
     """One lock of a transfer comes once more when all is over, as from a primary that was taken for dead."""
-    client, machine = Transactor(world, "client", 0), world.machines[0]
+    client = Transactor(world, "client", 0)
+    machine = world.machines[0]
     context = machine.process.node.context
     with patch.object(context, "submit", wraps=context.submit) as submit:
         await client.carry_out(0, client.transfer_of(1))

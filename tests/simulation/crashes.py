@@ -33,7 +33,9 @@ from tests.simulation.world import World, run_seed
 LOAD = Options(
     clients=2, keys=12, think_s=0.2, timeout_s=1.0, eventual_writes=2.0, duration_s=90.0, move_bytes_per_s=200
 )
-DOWN_S, PATIENCE_S, END_S = 0.5, 4.0, 30.0
+DOWN_S = 0.5
+PATIENCE_S = 4.0
+END_S = 30.0
 """Until who was killed is started again; until a change that waits for the dead is aborted; until it has to end."""
 PARTIES = ("driver", "gainer", "loser", "stayer", "all")
 STAGES = ("proposed", "chosen", "entered")
@@ -94,7 +96,9 @@ class Crash:
 
     def __init__(self, world: World, case: str) -> None:
         name, party, self._moment, fate = case.split("/")
-        self._world, self._change, self._stays_dead = world, CHANGES[name], fate == "stays-dead"
+        self._world = world
+        self._change = CHANGES[name]
+        self._stays_dead = fate == "stays-dead"
         self._operator = Operator(world, "operator", 0)
         self._victims = {"all": world.machines, "majority": world.machines[:2]}.get(party) or [self._machine_of(party)]
         self._loses_majority = party == "majority"
@@ -115,7 +119,9 @@ class Crash:
 
     async def run(self) -> None:
         """Raises Violation."""
-        world, change, operator = self._world, self._change, self._operator
+        world = self._world
+        change = self._change
+        operator = self._operator
         for key in range(world.options.keys):
             await operator.write(operator.name, 0, f"k{key}", f"first{key}")
         if change.dead:
@@ -162,7 +168,8 @@ class Crash:
         self._seen |= moments
 
     def _moments(self, machine: Machine, batch: Batch) -> set[str]:
-        facts, moments = batch.facts, set()
+        facts = batch.facts
+        moments = set()
         if CELL in facts and (following := _cell_of(_decode_votes(facts[CELL])[1].record).following):
             moments.add(f"{following.last_move.phase}-proposed")
         if TOPOLOGY in facts and machine in self._victims:
@@ -210,7 +217,8 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.simulation.crashes", description=__doc__)
     parser.add_argument("case", nargs="?", choices=CASES, metavar="CASE", help=f"such as {CASES[0]}")
     parser.add_argument("--jobs", type=int, default=1, help="processes at a time (1)")
-    arguments, violated = parser.parse_args(), 0
+    arguments = parser.parse_args()
+    violated = 0
     if arguments.case:
         run_case(arguments.case, tells=True)
         return 0

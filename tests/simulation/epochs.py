@@ -17,7 +17,8 @@ class Epochs:
 
     def __init__(self, first: Topology) -> None:
         self.newest = first
-        self._topologies, self._began_s = {first.epoch: first}, {first.epoch: 0.0}
+        self._topologies = {first.epoch: first}
+        self._began_s = {first.epoch: 0.0}
         self._entered_s: dict[tuple[str, int], float] = {}
         """By name and epoch."""
         self._broken: list[str] = []

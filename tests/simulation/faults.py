@@ -116,7 +116,8 @@ def _accept_ignores_promise(self: Acceptor, state: ReplicaState, message: Accept
 
 
 def _relay_ignores_promise(self: Acceptor, state: ReplicaState, message: Accept) -> bool:
-    ballot, is_relay = message.record.ballot, message.next_ballot == NONE and not message.yielding
+    ballot = message.record.ballot
+    is_relay = message.next_ballot == NONE and not message.yielding
     return ballot > state.ballot and (is_relay or (ballot >= state.promised and not message.yielding))
 
 
@@ -161,7 +162,8 @@ def _is_put(change: Any) -> bool:
 
 
 def _take_and_leave(self: PreparedBallots, key: bytes, expired_up_to: int = 0) -> Prepared | None:
-    found, state = self._ballots.get(key), self.own_state(key)
+    found = self._ballots.get(key)
+    state = self.own_state(key)
     return Prepared(found[0], state.record) if found and state and state.record else None
 
 

@@ -66,7 +66,9 @@ class Journal:
 
     def end(self, now_s: float, operation: Operation, outcome: str, seen: str | None = None) -> None:
         """It ends."""
-        operation.end, operation.outcome, operation.seen = self.moment(now_s), outcome, seen
+        operation.end = self.moment(now_s)
+        operation.outcome = outcome
+        operation.seen = seen
 
     def told(self, operation: Operation, version: int) -> None:
         """Its client was told the version that the write has. Raises Violation if another's was told it."""

@@ -12,7 +12,9 @@ from kvstore.cluster.model.operations import Add, Append, Edit, Failed, Get
 from kvstore.cluster.protocol.intents import Applied
 from tests.simulation.journal import Operation, Violation, is_write
 
-ACCOUNTS, LOGS, OVERDRAFT = (b"account0", b"account1", b"account2"), (b"log0", b"log1"), 20
+ACCOUNTS = (b"account0", b"account1", b"account2")
+LOGS = (b"log0", b"log1")
+OVERDRAFT = 20
 SNAPSHOT = [(key, Edit(Get())) for key in (*ACCOUNTS, *LOGS)]
 TIME = b""
 Span = tuple[object, bytes, float, float]
@@ -33,7 +35,8 @@ class Deal:
     def answered(self, answer: Applied | Failed, moment: float) -> None:
         """Raises Violation where a repetition is told something else."""
         if self.answer is None:
-            self.answer, self.end = answer, moment
+            self.answer = answer
+            self.end = moment
         elif answer != self.answer:
             raise Violation(f"a repeated request has two answers: {self}, and {answer}")
 
@@ -67,7 +70,9 @@ class Ledger:
 
     def _judge_backup(self, backup: Saved) -> None:
         """There is a moment at which all that it has was sent, and nothing that it lacks was acknowledged."""
-        earliest, latest, due = backup.start, backup.end, dict.fromkeys(ACCOUNTS, 0)
+        earliest = backup.start
+        latest = backup.end
+        due = dict.fromkeys(ACCOUNTS, 0)
         for deal in self.deals:
             log, last = deal.edits[-1]
             if not isinstance(last.action, Append):
@@ -84,12 +89,14 @@ class Ledger:
     def _judge_snapshot(self, snapshot: Deal) -> None:
         """The logs have each line once, where its writer was told; the accounts have just the transfers of those."""
         values = [result.told.value if result.told else b"" for result in snapshot.answer.results]
-        shown, due = dict(zip((*ACCOUNTS, *LOGS), values, strict=True)), dict.fromkeys(ACCOUNTS, 0)
+        shown = dict(zip((*ACCOUNTS, *LOGS), values, strict=True))
+        due = dict.fromkeys(ACCOUNTS, 0)
         for deal in self.deals:
             log, last = deal.edits[-1]
             if not isinstance(last.action, Append):
                 continue
-            line, is_applied = last.action.value, isinstance(deal.answer, Applied)
+            line = last.action.value
+            is_applied = isinstance(deal.answer, Applied)
             times = shown[log].count(line)
             if not (is_applied and deal.end < snapshot.start) <= times <= (is_applied or deal.is_in_doubt):
                 raise Violation(f"applied {times} times by {snapshot.start:.4f}: {deal}")
@@ -114,16 +121,19 @@ def _spans_of_deals(deals: Sequence[Deal]) -> Iterator[Span]:
 def _spans_of_operations(operations: Sequence[Operation]) -> Iterator[Span]:
     for one in operations:
         if one.outcome == "ok" and one.version and not one.kind.startswith("weak") and (is_write(one) or one.seen):
-            name, place = repr(one), 2 * one.version + (not is_write(one))
+            name = repr(one)
+            place = 2 * one.version + (not is_write(one))
             yield name, TIME, one.start, one.end
             yield name, one.key.encode(), place, place
 
 
 def _have_one_order(spans: Sequence[Span]) -> None:
     """Strict serializability: one order agrees with the time, and with the versions of every key."""
-    graph, scales = TopologicalSorter(), defaultdict(set)
+    graph = TopologicalSorter()
+    scales = defaultdict(set)
     for who, scale, first, last in spans:
-        before, after = (scale, first, 0), (scale, last, 1)
+        before = (scale, first, 0)
+        after = (scale, last, 1)
         graph.add(who, before)
         graph.add(after, who)
         scales[scale] |= {before, after}

@@ -30,8 +30,11 @@ class Life:
     __slots__ = ("context", "held", "is_alive", "is_paused", "loop", "name", "times_paused")
 
     def __init__(self, name: str, loop: SimulationLoop) -> None:
-        self.name, self.loop = name, loop
-        self.is_alive, self.is_paused, self.times_paused = True, False, 0
+        self.name = name
+        self.loop = loop
+        self.is_alive = True
+        self.is_paused = False
+        self.times_paused = 0
         self.held: list[Handle] = []
         self.context = Context()
         self.context.run(_LIFE.set, self)
@@ -63,7 +66,8 @@ class Handle:
     __slots__ = ("__weakref__", "arguments", "callback", "context", "is_cancelled", "life", "when_s")
 
     def __init__(self, callback: Callable[..., object], arguments: tuple[Any, ...], context: Context | None) -> None:
-        self.callback, self.arguments = callback, arguments
+        self.callback = callback
+        self.arguments = arguments
         self.context = context if context is not None else copy_context()
         self.life = self.context.get(_LIFE)
         self.is_cancelled = False
@@ -173,7 +177,8 @@ class SimulationLoop(asyncio.AbstractEventLoop):
             asyncio._set_running_loop(None)
 
     def _run_until(self, main: asyncio.Task[Any]) -> None:
-        ready, timers = self._ready, self._timers
+        ready = self._ready
+        timers = self._timers
         while not main.done():
             spins = 0
             while ready:

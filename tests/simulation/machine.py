@@ -47,7 +47,8 @@ class Refused:
         return "the connection was refused"
 
 
-BROKEN, REFUSED = Broken(), Refused()
+BROKEN = Broken()
+REFUSED = Refused()
 
 
 class SimulatedClock:
@@ -55,7 +56,10 @@ class SimulatedClock:
 
     def __init__(self, loop: SimulationLoop, skew_ms: float, drift: float, began_s: float) -> None:
         """drift: by how much both run too fast. began_s: what the monotonic one showed at first."""
-        self._loop, self.skew_ms, self._rate, self._began_s = loop, skew_ms, 1.0 + drift, began_s
+        self._loop = loop
+        self.skew_ms = skew_ms
+        self._rate = 1.0 + drift
+        self._began_s = began_s
 
     def wall_ms(self) -> int:
         return WALL_START_MS + int(self._loop.time() * 1000 * self._rate + self.skew_ms)
@@ -86,14 +90,17 @@ class Process:
     def __init__(self, machine: Machine, engine: Disk, random: Random, *, is_copy: bool = False) -> None:
         """is_copy: it works on a copy of the machine's folder, elsewhere: nobody reaches it at the node's address."""
         self.is_copy = is_copy
-        self.machine, self.host, self.engine = machine, machine.host, engine
+        self.machine = machine
+        self.host = machine.host
+        self.engine = engine
         self.life = Life(machine.name, machine.network.loop)
         self.clock = machine.clock
         self.tasks = OwnTasks()
         self.transport = SimulatedTransport(machine.network, machine.host, machine.clock, random)
         self.transport.process = self
         run = f"{engine.incarnation}.{random.getrandbits(64):x}"
-        self.slot, self.topology = -1, machine.first
+        self.slot = -1
+        self.topology = machine.first
         self.identity = Identity(PROTOCOL_VERSION, self.topology.cluster_id, machine.name, run, "", "")
         self.calls: dict[int, asyncio.Future[Any]] = {}
         self.random = random
@@ -114,7 +121,8 @@ class Process:
 
     async def run(self, admitted_to: Topology | None) -> None:
         """Starts the node, as kvstore/server/node/node.py does, and stops it once it is admitted. In its own life."""
-        standing, place = self._standing, f"{self.machine.place}{'-copied' if self.is_copy else ''}"
+        standing = self._standing
+        place = f"{self.machine.place}{'-copied' if self.is_copy else ''}"
         await self.engine.open()
         try:
             await standing.find(place, self.clock.wall_ms(), admitted_to)
@@ -127,7 +135,8 @@ class Process:
         await self.stop(await standing.admission)
 
     async def _serve(self, place: str) -> None:
-        options, commits = self.machine.options, self._commits
+        options = self.machine.options
+        commits = self._commits
         self.node = ClusterNode(
             slot=self.slot,
             topology=lambda: self.topology,
@@ -170,7 +179,8 @@ class Process:
 
     async def stop(self, admitted_to: Topology | None = None) -> None:
         """Ends in good order, and the next process takes its place. In its own life."""
-        was_serving, self.is_serving = self.is_serving, False
+        was_serving = self.is_serving
+        self.is_serving = False
         if was_serving:
             await self.node.drain(self.machine.options.timeout_s)
             with suppress(CommitFailed):  # then it is killed
@@ -207,8 +217,12 @@ class Machine:
 
     def __init__(self, network: Network, host: int, first: Topology, options: Options, random: Random) -> None:
         """first: the topology that the cluster began with."""
-        self.network, self.host, self.options, self.random = network, host, options, random
-        self.name, self.first = f"n{host}", first
+        self.network = network
+        self.host = host
+        self.options = options
+        self.random = random
+        self.name = f"n{host}"
+        self.first = first
         self.joins = self.name not in first.by_name
         """Whether it is started with --join, and not with the first members."""
         self.stays_dead = False
@@ -291,7 +305,8 @@ class Machine:
             if is_told and not link.is_cut:
                 after_s = network.delay_s(link)
                 network.loop.call_later(after_s, peer.transport.target_died, self.host, context=peer.life.context)
-        calls, process.calls = process.calls, {}
+        calls = process.calls
+        process.calls = {}
         for answered in calls.values():
             if not answered.done():
                 answered.set_result(BROKEN)
@@ -306,7 +321,8 @@ class Machine:
         self, work: Callable[[ClusterNode], Coroutine[Any, Any, Result]]
     ) -> asyncio.Future[Result | Broken | Refused]:
         """A client's request to the process that runs here: what it answers, or what becomes of the connection."""
-        loop, process = self.network.loop, self.process
+        loop = self.network.loop
+        process = self.process
         answered: asyncio.Future[Any] = loop.create_future()
         if process is None or not process.is_serving or process.is_outside:
             answered.set_result(REFUSED)

@@ -54,7 +54,8 @@ from tests.simulation.trace import Trace
 LOSS_S_MAX = 4.0
 DOUBLED_S_MAX = 3.0
 _MAY_COME_TWICE = (Read, DigestRead, Prepare, PrepareMany, Accept, AcceptMany, UnderEpoch, OnTopology)
-ADDRESS, FIRST_PORT = "127.0.0.1", 7100
+ADDRESS = "127.0.0.1"
+FIRST_PORT = 7100
 
 
 def host_of(name: str) -> int:
@@ -107,7 +108,10 @@ class Network:
     """All links, and who runs where."""
 
     def __init__(self, loop: SimulationLoop, random: Random, trace: Trace, hosts: int, weather: Weather) -> None:
-        self.loop, self.random, self.trace, self.weather = loop, random, trace, weather
+        self.loop = loop
+        self.random = random
+        self.trace = trace
+        self.weather = weather
         self.links = {(one, other): Link() for one in range(hosts) for other in range(hosts) if one != other}
         self.processes: dict[int, Process] = {}
         """Those that run, by host."""
@@ -134,7 +138,8 @@ class Network:
         """It does again, also what was sent meanwhile, unless its connection was given up."""
         link = self.links[source, target]
         link.is_cut = False
-        waiting, link.waiting = link.waiting, []
+        waiting = link.waiting
+        link.waiting = []
         for deliver, arguments, life in waiting:
             if deliver.__self__.is_up:  # type: ignore[attr-defined]  # what a connection had not sent ends with it
                 self._send(link, deliver, arguments, life)
@@ -164,7 +169,8 @@ class Network:
         self, address: str, port: int, identity: Identity, secret: bytes, waits_at: tuple[str, int] | None, tls: None
     ) -> Topology | str:
         """In place of that of cluster/link/discovery.py."""
-        source, host = host_of(identity.name), port - FIRST_PORT
+        source = host_of(identity.name)
+        host = port - FIRST_PORT
         target = self.processes.get(host)
         if target is None:
             return "nobody listens there"
@@ -178,7 +184,8 @@ class Network:
 
     def delay_s(self, link: Link) -> float:
         """How long the next frame takes."""
-        weather, random = self.weather, self.random.random
+        weather = self.weather
+        random = self.random.random
         delay_s = weather.delay_s * (1.0 + random() / 2) + link.slow_s
         if weather.tail and random() < weather.tail:
             delay_s += random() * weather.tail_s
@@ -190,7 +197,10 @@ class Connection:
 
     def __init__(self, network: Network, source: SimulatedTransport, target: Process, slot: int) -> None:
         """slot: in which the source takes the target to be."""
-        self._network, self._source, self._target, self._slot = network, source, target, slot
+        self._network = network
+        self._source = source
+        self._target = target
+        self._slot = slot
         self._out = network.links[source.host, target.host]
         self._back = network.links[target.host, source.host]
         self._numbers = 0
@@ -213,8 +223,10 @@ class Connection:
 
     def flush(self) -> None:
         """Sends what is queued, under the epoch in which it was."""
-        items, self._requests = self._requests, []
-        network, topology = self._network, self._source.process.topology
+        items = self._requests
+        self._requests = []
+        network = self._network
+        topology = self._source.process.topology
         if not self.is_up or not items:
             return
         sent_ms = int(self._source.clock.monotonic_s() * 1000)
@@ -226,7 +238,8 @@ class Connection:
         # A real connection tells it once, for its frames neither vanish nor overtake one another.
         news = encode_topology(topology) if topology.epoch > self._target.topology.epoch else b""
         frame = encode(Requests(topology.epoch, topology.fingerprint, sent_ms, items, news))
-        weather, random = network.weather, network.random
+        weather = network.weather
+        random = network.random
         if weather.lost and random.random() < weather.lost:
             self._lose([number for number, _ in items])
             return
@@ -258,8 +271,10 @@ class Connection:
         if not self.is_up:
             return
         self.is_up = False
-        waiting, self._in_flight = self._in_flight, {}
-        loop, slot = self._network.loop, self._slot
+        waiting = self._in_flight
+        self._in_flight = {}
+        loop = self._network.loop
+        slot = self._slot
         for on_answer in waiting.values():
             loop.call_soon(on_answer, slot, LOST_SENT)
         self._source.ended(slot, self)
@@ -267,7 +282,8 @@ class Connection:
     def _replies_arrive(self, frame: bytes) -> None:
         if not self.is_up:
             return
-        network, slot = self._network, self._slot
+        network = self._network
+        slot = self._slot
         network.trace.frame(network.loop.time(), self._target.host, self._source.host, frame)
         self.heard_s = network.loop.time()
         self._source.heard(slot)
@@ -283,7 +299,8 @@ class Connection:
     # -- in the life of the target -----------------------------------------------------------------------------
 
     def _requests_arrive(self, frame: bytes) -> None:
-        network, source = self._network, self._source.process
+        network = self._network
+        source = self._source.process
         network.trace.frame(network.loop.time(), source.host, self._target.host, frame)
         requests = decode_requests(frame)
         if self._target.transport.has_parted_from(source):  # all else may come however late: the protocol must bear it
@@ -303,12 +320,15 @@ class Connection:
         self._replies.append((number, reply))
 
     def _flush_replies(self) -> None:
-        items, self._replies = self._replies, []
-        network, source = self._network, self._source.process.life
+        items = self._replies
+        self._replies = []
+        network = self._network
+        source = self._source.process.life
         if not source.is_alive or not self.is_up:
             return
         frame = encode(Replies(self._target.topology.epoch, items, *self._target.node.recollection.mark()))
-        weather, random = network.weather, network.random
+        weather = network.weather
+        random = network.random
         if weather.lost and random.random() < weather.lost:
             after_s = random.random() ** 2 * LOSS_S_MAX
             network.loop.call_later(after_s, self._lost, [number for number, _ in items], context=source.context)
@@ -323,7 +343,10 @@ class SimulatedTransport:
     """Set before the process begins."""
 
     def __init__(self, network: Network, host: int, clock: Clock, random: Random) -> None:
-        self._network, self.host, self.clock, self._random = network, host, clock, random
+        self._network = network
+        self.host = host
+        self.clock = clock
+        self._random = random
         self.slot = -1
         self._peers: dict[int, int] = {}
         """The hosts that it dials, by slot."""
@@ -343,7 +366,8 @@ class SimulatedTransport:
     def meet(self, topology: Topology) -> None:
         """Dials the members of the topology that is about to be this node's, as PeerTransport does."""
         members = topology.members if self.slot in topology.by_slot else ()
-        before, self._peers = self._peers, {one.slot: host_of(one.name) for one in members if one.slot != self.slot}
+        before = self._peers
+        self._peers = {one.slot: host_of(one.name) for one in members if one.slot != self.slot}
         for slot, connection in list(self._connections.items()):
             connection.flush()
             if slot not in self._peers:
@@ -463,5 +487,6 @@ class SimulatedTransport:
         self._network.loop.call_later(HEARTBEAT_INTERVAL_S / 2, self._look_around_for_ever)
 
     def _look_around(self) -> None:
-        now_s, is_alive = self.clock.monotonic_s(), self._detector.is_alive
+        now_s = self.clock.monotonic_s()
+        is_alive = self._detector.is_alive
         self._alive = {slot for slot in self._connections if is_alive(slot, now_s)} | {self.slot}

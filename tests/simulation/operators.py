@@ -72,7 +72,8 @@ class Operator(Client):
         return told
 
     async def _change(self) -> None:
-        world, random = self.world, self.random
+        world = self.world
+        random = self.random
         steps = [self._step() for _ in range(random.choice((1, 1, 2, 3)))]
         going = [one.name if isinstance(one, Leave) else one.old for one in steps if isinstance(one, Leave | Replace)]
         dies = going and len(world.members) > 2 and random.random() < self.options.deaths and not world.is_rolled_back
@@ -92,7 +93,8 @@ class Operator(Client):
         self.loop.call_later(min(random.expovariate(1 / self.options.down_s), self._left_s), wake_up)
 
     def _step(self) -> Step:
-        random, members = self.random, list(self.world.topology.by_name)
+        random = self.random
+        members = list(self.world.topology.by_name)
         others = [machine.name for machine in self.world.machines if machine.name not in members]
         member = random.choice(members)
         weights: dict[Step, float] = {
@@ -107,7 +109,8 @@ class Operator(Client):
 
     def _silence(self, machine: Machine) -> Callable[[], None]:
         """Makes it seem dead to the others; gives what brings it back."""
-        network, process = self.world.network, machine.process
+        network = self.world.network
+        process = machine.process
         how = self.random.choice(("killed", "paused", "cut off")) if process is not None else "killed"
         self.world.trace.note(self.loop.time(), f"-- {machine.name} is {how} before it is removed")
         pairs = network.isolate(machine.host) if how == "cut off" else []

@@ -147,7 +147,8 @@ class Options:
 
 def draw(seed: int) -> Options:
     """The options of a seed. A third of all have transactions, in the place of some of their clients."""
-    options, random = _of_single_keys(seed), Random(f"transactions of {seed}")
+    options = _of_single_keys(seed)
+    random = Random(f"transactions of {seed}")
     options = replace(options, logged=Random(f"request ids of {seed}").choice((0.0, 0.5, 1.0)))
     if seed % 3 != 1:
         return options
@@ -192,7 +193,8 @@ def _of_fixed_members(seed: int) -> Options:
 
     def some(probability: float, low: float, high: float) -> float:
         """A strength between these, or none."""
-        is_on, strength = chance(probability), low * (high / low) ** random.random()
+        is_on = chance(probability)
+        strength = low * (high / low) ** random.random()
         return round(strength, 4) if is_on else 0.0
 
     amnesia = chance(0.25)

@@ -23,7 +23,8 @@ WITHIN_S = 10.0
 
 async def write_behind_the_stream(world: World) -> None:
     """Of ONE: its heir has some of the keys, and is down while all are written anew."""
-    operator, heir = await _begin(world), world.machines[1]
+    operator = await _begin(world)
+    heir = world.machines[1]
     await operator.commit(0, [Replace("n0", "n1")])
     await world.until(lambda: STREAMED in heir.folder.facts, WITHIN_S, "the stream has begun")
     heir.kill("in the middle of its stream")
@@ -32,7 +33,8 @@ async def write_behind_the_stream(world: World) -> None:
 
 async def abort_after_the_last_step(world: World) -> None:
     """Of ONE: its heir alone has taken writes when the abort comes."""
-    operator, heir = await _begin(world), world.machines[1]
+    operator = await _begin(world)
+    heir = world.machines[1]
     await operator.commit(0, [Replace("n0", "n1")])
     await until(lambda: heir.process.topology.is_ending, WITHIN_S, 0.001)
     await _write_all(operator, 1, "switched")
@@ -58,7 +60,8 @@ async def commit_twice(world: World) -> None:
 
 async def wake_up_the_replaced(world: World) -> None:
     """Of THREE: n2 is cut off amid its writes, and replaced. Then they reach n0, and the others are read."""
-    operator, network = await _begin(world), world.network
+    operator = await _begin(world)
+    network = world.network
     network.isolate(2)
     late = asyncio.ensure_future(_write_all(operator, 2, "late"))
     await world.until(lambda: not world.machines[0].process.transport.is_alive(2), WITHIN_S, "n2 seems dead")
@@ -83,7 +86,8 @@ async def push_out_the_only_copy(world: World) -> None:
         await operator.write(value, host, "k0", value, level=Level.WEAK)
         world.machines[host].kill("before it keeps a hint, which would be a second copy")
         await asyncio.sleep(WITHIN_S / 2)
-    process, settled = world.machines[0].process, world.loop.create_future()
+    process = world.machines[0].process
+    settled = world.loop.create_future()
     context = process.node.context
     renewal = (b"k0", RENEW, world.topology.majority, context.clock.monotonic_s() + WITHIN_S, settled.set_result)
     world.loop.call_soon(context.submit, *renewal, context=process.life.context)

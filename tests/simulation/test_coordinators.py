@@ -35,7 +35,8 @@ def test_nor_does_one_that_has_precedence_or_waits_for_it(fate: str) -> None:
 
 
 def test_wide_and_narrow_transactions_at_the_same_keys_all_get_through() -> None:
-    keys, add = [b"wide/%d" % number for number in range(60)], Edit(Add("1"))
+    keys = [b"wide/%d" % number for number in range(60)]
+    add = Edit(Add("1"))
 
     async def script(world: World) -> None:
         async def add_to(client: Transactor, width: int) -> None:

@@ -11,7 +11,8 @@ import pytest
 from tests.simulation.options import Options, draw
 from tests.simulation.world import Report, run_seed
 
-SEEDS, CHUNK = 24, 6
+SEEDS = 24
+CHUNK = 6
 REGRESSIONS = tomllib.loads((Path(__file__).parent / "regressions.toml").read_text())["found"]
 
 

@@ -52,7 +52,8 @@ class Transactor(Client):
 
     async def carry_out(self, host: int, edits: Edits, timeout_s: float = 0.0) -> Any:
         """Applied or Failed; else what is known after all repetitions. The ledger is told."""
-        random, options = self.random, self.options
+        random = self.random
+        options = self.options
         needed = self.n if random.random() < options.w_all else majority(self.n)
         request = TransactionRequest(edits, needed, timeout_s or options.timeout_s)
         deal = Deal(self.name, edits, self.journal.moment(self.loop.time()))
@@ -103,9 +104,11 @@ class Transactor(Client):
 
     async def mix(self, process: str) -> None:
         """Reads or compares some keys, and writes others: two of these are a write skew, unless they are isolated."""
-        random, parts = self.random, []
+        random = self.random
+        parts = []
         for number in random.sample(range(self.options.keys), min(self.options.keys, random.randint(2, 3))):
-            key, condition = f"k{number}", ALWAYS
+            key = f"k{number}"
+            condition = ALWAYS
             known, version = self.known.pop(key, (None, 0))
             if known is not None:
                 condition = Condition(ConditionKind.IF_VERSION, version)
@@ -138,7 +141,8 @@ class Transactor(Client):
             raise Violation(f"{self.name}: {edit} was applied to {result.told}")
         old = result.told and text_of(result.told.value)
         if edit.writes:
-            operation.kind, operation.expected = "cas", old
+            operation.kind = "cas"
+            operation.expected = old
             self._written(operation, host, Written(result.origin, 0, ()), edit.condition)
         else:
             operation.version = result.origin
@@ -149,7 +153,9 @@ class Transactor(Client):
         told = [one for one in self.journal.operations[-10:] if one.outcome == "ok" and one.version]
         if not told:
             return
-        last, host, timeout_s = told[-1], self.node(), self.options.timeout_s
+        last = told[-1]
+        host = self.node()
+        timeout_s = self.options.timeout_s
         operation = self.journal.begin(self.loop.time(), process, "weak-read", last.key)
         request = ReadRequest(last.key.encode(), Level.WEAK, 1, timeout_s, at_least=last.version)
         found = await self.ask(host, lambda node: node.read(request), timeout_s)
@@ -199,7 +205,8 @@ class Transactor(Client):
 
     async def append(self, process: str) -> None:
         """To one log; now and then so many at once that they are proposed as one."""
-        log, count = self.random.choice(LOGS), self.random.choice((1, 1, BURST_MAX))
+        log = self.random.choice(LOGS)
+        count = self.random.choice((1, 1, BURST_MAX))
         await asyncio.gather(*(self.carry_out(self.node(), [self.line_in(log)]) for _ in range(count)))
 
     def line_in(self, log: bytes) -> tuple[bytes, Edit]:

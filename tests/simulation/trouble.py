@@ -28,7 +28,9 @@ class Trouble:
     """Everything bad that happens in a run."""
 
     def __init__(self, world: World, seed: int) -> None:
-        self._world, self._random, self._loop = world, Random(seed), world.loop
+        self._world = world
+        self._random = Random(seed)
+        self._loop = world.loop
         self._options = world.options
         self._copies: dict[int, MemoryFolder] = {}
         self.happened: dict[str, int] = {}
@@ -74,7 +76,8 @@ class Trouble:
     # -- the network -------------------------------------------------------------------------------------------
 
     async def _part(self, random: Random) -> None:
-        count, network = self._options.hosts, self._world.network
+        count = self._options.hosts
+        network = self._world.network
         hosts = random.sample(range(count), count)
         shape = random.choice(("one", "one", "halves", "bridge", "one way", "deaf"))
         if shape == "one":
@@ -99,7 +102,8 @@ class Trouble:
 
     async def _slow_link(self, random: Random) -> None:
         pair = random.choice(list(self._world.network.links))
-        link, slow_s = self._world.network.links[pair], random.choice((0.05, 0.3, 1.5))
+        link = self._world.network.links[pair]
+        slow_s = random.choice((0.05, 0.3, 1.5))
         self._say(f"the link {pair} is slower by {slow_s} s", "slow link")
         link.slow_s = slow_s
         await self._for(random.expovariate(1 / self._options.parted_s))
@@ -108,7 +112,8 @@ class Trouble:
     # -- the nodes ---------------------------------------------------------------------------------------------
 
     async def _kill(self, random: Random) -> None:
-        options, world = self._options, self._world
+        options = self._options
+        world = self._world
         if random.random() < options.kill_all and not world.amnesiacs():
             self._say("all are killed", "all killed")
             for machine in world.machines:
@@ -170,12 +175,14 @@ class Trouble:
 
     async def _travel(self, random: Random) -> None:
         """The one that comes back has never heard what the other forgot, and the one that has is down."""
-        options, world = self._options, self._world
+        options = self._options
+        world = self._world
         if len(world.members) != 3 or not world.may_forget():
             return
         traveller, witness, absent = random.sample(world.members, 3)
         topology = world.topology
-        copy, began_s = traveller.copy_folder(), self._loop.time()
+        copy = traveller.copy_folder()
+        began_s = self._loop.time()
         self._say(f"{absent.name} is killed, and {traveller.name} is copied", "killed before a travel in time")
         absent.kill("kill -9")
         await self._for(random.expovariate(1 / options.down_s))
@@ -208,7 +215,8 @@ class Trouble:
     def _write_to(self, copy: Process, random: Random) -> None:
         """Whoever tries a copy out writes to it, too. No client of the cluster may ever see that."""
         if copy.is_serving and not copy.is_outside:
-            key, level = f"k{random.randrange(self._options.keys)}".encode(), random.choice(list(Level))
+            key = f"k{random.randrange(self._options.keys)}".encode()
+            level = random.choice(list(Level))
             request = WriteRequest(key, b"of a copy", "", level, majority(3) if level is Level.STRONG else 1, 1.0)
             self._loop.create_task(copy.node.write(request), context=copy.life.context.copy())
 
@@ -233,7 +241,8 @@ class Trouble:
     # -- clocks ------------------------------------------------------------------------------------------------
 
     async def _jump(self, random: Random) -> None:
-        machine, options = self._some(random), self._options
+        machine = self._some(random)
+        options = self._options
         is_far = random.random() < options.far_jumps
         step_s = (
             random.choice((5.0, 60.0, 3600.0)) * options.clock_offset_max_s
@@ -284,7 +293,8 @@ class Trouble:
             self._start(machine)
 
     async def _rot(self, random: Random) -> None:
-        machine, world = self._some(random), self._world
+        machine = self._some(random)
+        world = self._world
         states = machine.folder.states
         if machine.process is None or not states or not world.may_forget():
             return

@@ -53,7 +53,8 @@ class Racer(Client):
                 continue
             swap = Edit(Set(b"swapped"), Condition(ConditionKind.IF_VERSION, old.version))
             edits = random.choices(random.choice(([TOUCH], [TOUCH, APPEND, swap])), k=random.randint(1, 3))
-            value, needed = random.choice(("new", None)), random.choice((1, majority(self.n), self.n))
+            value = random.choice(("new", None))
+            needed = random.choice((1, majority(self.n), self.n))
             await asyncio.gather(
                 self._soon(self.weak_write(self.node(), key, value, needed, edits, old.version)),
                 *(self._soon(self.edit(self.node(), key, edit, random.random() < 0.4)) for edit in edits),
@@ -75,14 +76,17 @@ class Racer(Client):
         self, host: int, key: str, value: str | None, needed: int, edits: list[Edit], old_version: int = 0
     ) -> None:
         """Send the weak write, and register it with the world if these edits must not undo it."""
-        start, n = self.loop.time(), self.n
+        start = self.loop.time()
+        n = self.n
         outcome = await self.put(host, key, value and value.encode(), Level.WEAK, needed)
         if not isinstance(outcome, Written) or outcome.version < old_version:  # Its node's clock may be behind.
             return
         if needed >= majority(max(n, self.n)) or set(edits) == {TOUCH}:
             replicas = (*outcome.replicas, f"n{host}") if outcome.hinted else outcome.replicas
             write = Operation(self.name, "weak-put", key, value, None, start)
-            write.end, write.version, write.replicas = self.loop.time(), outcome.version, replicas
+            write.end = self.loop.time()
+            write.version = outcome.version
+            write.replicas = replicas
             self.world.races.append(Race(write, edits))
 
     async def edit(self, host: int, key: str, edit: Edit, in_transaction: bool = False) -> None:

@@ -102,7 +102,8 @@ class World:
     """Is told of what a machine has committed, and of each epoch that it enters."""
 
     def __post_init__(self) -> None:
-        options, random = self.options, Random(f"world of {self.seed}")
+        options = self.options
+        random = Random(f"world of {self.seed}")
         addresses = {f"n{host}": (ADDRESS, FIRST_PORT + host) for host in range(options.nodes)}
         first = form(CLUSTER_NAME, addresses, {}, 3, options.partitions)
         self.epochs = Epochs(first)
@@ -120,7 +121,8 @@ class World:
             Machine(self.network, host, first, options, Random(random.getrandbits(64))) for host in range(options.hosts)
         ]
         for machine in self.machines:
-            machine.told, machine.entered = self._committed, self._entered
+            machine.told = self._committed
+            machine.entered = self._entered
         self.network.asked = self._asked
         self.locks, self.votes, self.ledger = Locks(), Votes(), Ledger()
         self.forgotten: list[tuple[float, int, bytes | None]] = []
@@ -163,7 +165,8 @@ class World:
             return False
         if process.slot not in self.topology.by_slot or process.node.register.is_forgotten:
             return False
-        fitness, damaged = process.node.fitness, process.node.replica.states.damaged
+        fitness = process.node.fitness
+        damaged = process.node.replica.states.damaged
         return not (fitness.bars & (Bar.RECOVERING | Bar.UNVERIFIED) or damaged or machine.folder.damaged)
 
     def has_forgotten(self, machine: Machine, folder: MemoryFolder, is_rolled_back: bool) -> None:
@@ -197,7 +200,8 @@ class World:
                 self._note_value(self.journal.values, accept.key, accept.record)
 
     def _entered(self, machine: Machine, topology: Topology) -> None:
-        move, is_news = topology.last_move, topology.epoch > self.topology.epoch
+        move = topology.last_move
+        is_news = topology.epoch > self.topology.epoch
         more = f": {move.steps}, given up {move.given_up}, {topology.sets}" if is_news else ""
         self.trace.note(self.loop.time(), f"{machine.name} enters epoch {topology.epoch}, {move.phase}{more}")
         self.epochs.entered(machine.name, topology, self.loop.time())
@@ -280,7 +284,8 @@ class World:
         self.network.heal_all()
         for machine in self.machines:
             machine.clock.skew_ms = machine.right_skew_ms
-            machine.commit_s, machine.stays_dead = 0.0005, False
+            machine.commit_s = 0.0005
+            machine.stays_dead = False
             machine.folder.bytes_free = PLENTY_BYTES
             if machine.process is None:
                 machine.start()
@@ -332,7 +337,8 @@ class World:
             return f"the change {topology.move.steps} is {topology.move.phase}"
         given_up = {former.slot for former in topology.former if former.is_given_up}
         for machine in self.machines:
-            process, is_member = machine.process, machine in self.members
+            process = machine.process
+            is_member = machine in self.members
             if process.is_member != is_member or (is_member and process.topology.epoch != topology.epoch):
                 return f"{machine.name} is in epoch {process.topology.epoch} of {topology.epoch}"
             if is_member and (process.node.register.is_open or process.node.register.is_forgotten):
@@ -406,7 +412,8 @@ def run_seed(seed: int, options: Options | None = None, *, tells: bool = False, 
     """Raises Violation, which says what was broken; the seed says how to see it again."""
     began_s = process_time()
     options = options or draw(seed)
-    loop, trace = SimulationLoop(), Trace(tells=tells)
+    loop = SimulationLoop()
+    trace = Trace(tells=tells)
     world = World(seed, options, loop, trace, script=script)
     with ExitStack() as stack:
         stack.callback(structlog.reset_defaults)

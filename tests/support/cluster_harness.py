@@ -171,7 +171,8 @@ class ClusterHarness:
         """Starts one more node, which asks that member to be admitted, and waits until it answers. Returns its name."""
         name = f"n{len(self.names) + 1}"
         self.names.append(name)
-        self._joins[name], self.node_flags[name] = self.peer_address(via), flags
+        self._joins[name] = self.peer_address(via)
+        self.node_flags[name] = flags
         self.spawn(name)
         wait_until(lambda: "does not answer yet" not in str(self.unready_because(name)), f"{name} to answer")
         return name

@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-from tests.support.repository import ROOT
-
 import json
 import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Any
 
 import yaml
+
+from tests.support.repository import ROOT
 
 DEPLOY = ROOT / "deploy"
 RATE_INTERVAL = "$__rate_interval"

@@ -36,7 +36,9 @@ class EtcdCluster:
         """flags: for each member, behind the usual ones."""
         if shutil.which("etcd") is None:
             pytest.skip("etcd is not installed (Debian: etcd-server)")
-        self._folder, self._flags, self._ports = folder, flags, PortBlock()
+        self._folder = folder
+        self._flags = flags
+        self._ports = PortBlock()
         self._processes: dict[int, subprocess.Popen[bytes]] = {}
         self.members = range(size)
         self.hosts = [f"127.0.0.1:{self._ports.base + member}" for member in self.members]

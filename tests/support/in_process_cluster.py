@@ -165,7 +165,8 @@ class FakeTransport:
     """One node's end of the network."""
 
     def __init__(self, network: Network, slot: int) -> None:
-        self._network, self._slot = network, slot
+        self._network = network
+        self._slot = slot
 
     def is_alive(self, slot: int) -> bool:
         return slot == self._slot or slot not in self._network.down
@@ -177,7 +178,8 @@ class FakeTransport:
             self._send(slot, request, on_answer)
 
     def _send(self, slot: int, request: Request, on_answer: OnAnswer) -> None:
-        node, loop = self._network.nodes[slot], asyncio.get_running_loop()
+        node = self._network.nodes[slot]
+        loop = asyncio.get_running_loop()
         rule = self._network.rule_for(self._slot, slot, request)
         if rule.then is not None:
             rule.then()
@@ -215,14 +217,17 @@ class Cluster:
     """Some nodes n0, n1, ... in slots 0, 1, ..."""
 
     def __init__(self, topology: Topology) -> None:
-        self.topology, self.network = topology, Network()
+        self.topology = topology
+        self.network = Network()
         self.nodes = self.network.nodes
         self.starts = 0
         self.anti_entropy_interval_s = NEVER_S
         """Of nodes that start from now on."""
 
     async def add(self, slot: int, *, folder: MemoryFolder | None = None, wall_step_ms: int = 0) -> None:
-        disk, clock, tasks = asyncio.Event(), VirtualClock(), Tasks()
+        disk = asyncio.Event()
+        clock = VirtualClock()
+        tasks = Tasks()
         disk.set()
         clock.wall_step_ms = wall_step_ms
 
@@ -247,7 +252,11 @@ class Cluster:
             clock_offset_max_s=5.0,
             anti_entropy_interval_s=self.anti_entropy_interval_s,
         )
-        node.engine, node.disk, node.clock, node.commits, node.tasks = engine, disk, clock, commits, tasks
+        node.engine = engine
+        node.disk = disk
+        node.clock = clock
+        node.commits = commits
+        node.tasks = tasks
         self.starts += 1
         self.nodes[slot : slot + 1] = [node]
 

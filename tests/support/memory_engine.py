@@ -189,7 +189,8 @@ class MemoryEngine:
         for key in sorted(key for key in self.folder.states if key.startswith(prefix)):
             if after is not None and key <= after:
                 continue
-            record, reason = self.folder.states[key].record, self.folder.damaged.get(key)
+            record = self.folder.states[key].record
+            reason = self.folder.damaged.get(key)
             if record is None and reason is None:
                 continue
             if len(entries) >= limit or (values and entries and value_bytes >= value_bytes_max):
@@ -384,7 +385,8 @@ def _row_of(key: bytes, state: ReplicaState) -> Row:
     record = state.record
     if record is None:
         return Row(key, state.promised, NONE, NONE, False, 0)
-    is_tombstone, fences = record.value is None, digest_of(record.fences)
+    is_tombstone = record.value is None
+    fences = digest_of(record.fences)
     return Row(
         key,
         state.promised,

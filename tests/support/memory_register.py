@@ -1,4 +1,5 @@
-"""A register in memory: it keeps the contract of cluster/model/locks/register.py, and fails as real ones do when told to."""
+"""A register in memory: it keeps the contract of cluster/model/locks/register.py, and fails as real ones do when told
+to."""
 
 from __future__ import annotations
 
@@ -10,7 +11,8 @@ class FakeClock:
     """A clock that stands until it is moved."""
 
     def __init__(self, wall_ms: int = 1_790_000_000_000) -> None:
-        self.start_ms, self.now_s = wall_ms, 0.0
+        self.start_ms = wall_ms
+        self.now_s = 0.0
 
     def wall_ms(self) -> int:
         return self.start_ms + int(self.now_s * 1000)
@@ -43,11 +45,13 @@ class MemoryRegister:
             self._fail()
         new = function(self.value, self._clock.wall_ms())
         if new is not None:
-            self.value, self.changes = new, self.changes + 1
+            self.value = new
+            self.changes = self.changes + 1
         self._fail()
         return Changed(self.value, new is not None)
 
     def _fail(self) -> None:
-        failure, self.next_failure = self.next_failure, None
+        failure = self.next_failure
+        self.next_failure = None
         if failure is not None:
             raise failure

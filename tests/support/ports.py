@@ -17,7 +17,9 @@ from kvstore.tools.local.cluster import is_free
 
 BLOCK = 200
 """Room for HTTP ports at the start of the block and peer ports a hundred above."""
-FIRST, END = 14_000, 32_000  # the kernel deals out from 32768 on
+# the kernel deals out from 32768 on
+FIRST = 14_000
+END = 32_000
 
 
 class PortBlock:

@@ -35,7 +35,8 @@ class SteadyLoad:
     """The library with all endpoints, and plain HTTP at each node for as long as that says that it is ready."""
 
     def __init__(self, cluster: ClusterHarness, lease_s: float = 60.0) -> None:
-        self._cluster, self._lease_s = cluster, lease_s
+        self._cluster = cluster
+        self._lease_s = lease_s
         self._numbers = count()
         self._steps: Counter[str] = Counter()
         self._over = threading.Event()
@@ -96,7 +97,8 @@ class SteadyLoad:
             self._steps[user] += 1
 
     def _write_new(self, client: kvstore.Client, level: Consistency, number: int) -> None:
-        key, value = f"new/{level}/{number}", b"%d" % number
+        key = f"new/{level}/{number}"
+        value = b"%d" % number
         client.put(key, value, consistency=level)
         self._written[key] = value
         client.get(key, consistency=level)

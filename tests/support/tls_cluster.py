@@ -60,7 +60,9 @@ class Relay:
     """Passes bytes on, from each address to its other."""
 
     def __init__(self, routes: dict[str, str]) -> None:
-        self._routes, self._servers, self._passing = routes, [], []
+        self._routes = routes
+        self._servers = []
+        self._passing = []
         self.seen = bytearray()
 
     async def start(self) -> None:

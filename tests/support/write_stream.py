@@ -56,7 +56,8 @@ class Stream:
     """One writer per key, each writing without end, each time through the next node. A context manager."""
 
     def __init__(self, addresses: Sequence[str], keys: Iterable[str], **query: str | int) -> None:
-        self._addresses, self._query = addresses, {"timeout": REQUEST_TIMEOUT, **query}
+        self._addresses = addresses
+        self._query = {"timeout": REQUEST_TIMEOUT, **query}
         self._over = threading.Event()
         self.told = {key: Told(key) for key in keys}
         self._threads = [

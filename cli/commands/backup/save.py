@@ -96,7 +96,8 @@ async def _write(nodes: Nodes, path_at: PathAt, chain: Sequence[Backup], progres
         progress.show(f"backup: {share:.0%}, {writer.tail.keys:,} keys", share, 1)
 
     async with Reading(nodes) as reading:
-        snapshot, path = reading.snapshot, path_at(reading.snapshot.moment_ms)
+        snapshot = reading.snapshot
+        path = path_at(reading.snapshot.moment_ms)
         base = _base(chain, path, snapshot.cluster_id)
         with Writer(path, Head(snapshot.name, snapshot.moment_ms, snapshot.cluster_id, *base)) as writer:
             async for entry in differences(entries_of(chain), reading.entries(show)):

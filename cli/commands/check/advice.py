@@ -48,7 +48,8 @@ def advise(diagnosis: Diagnosis, others: Others) -> Advice:
 
 
 def _for_the_database(diagnosis: Diagnosis, others: Others) -> Advice:
-    findings, topology = [one for one in diagnosis.findings if one.part not in WITHOUT_DATA], diagnosis.topology
+    findings = [one for one in diagnosis.findings if one.part not in WITHOUT_DATA]
+    topology = diagnosis.topology
     if diagnosis.has_left:
         return Advice("none", "This node has left its cluster, which needs nothing of this folder.")
     if not diagnosis.findings:

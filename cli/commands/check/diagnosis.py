@@ -53,7 +53,8 @@ def diagnose(folder: Path, on_progress: OnProgress) -> Diagnosis:
     """Raises what Inspection.run does."""
     inspection = Inspection(folder, on_progress)
     with inspection.run():
-        facts, findings = inspection.facts, inspection.findings
+        facts = inspection.facts
+        findings = inspection.findings
         topology = decode_topology(facts[TOPOLOGY]) if TOPOLOGY in facts else None
         is_recovering = bool(facts.get(RECOVERY))
         if noted := facts.get(QUARANTINE):

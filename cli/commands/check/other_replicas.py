@@ -51,7 +51,8 @@ class Others:
 
 async def ask_others(diagnosis: Diagnosis, choices: Choices) -> Others:
     """Asks the endpoints that were named, else the members that the folder knows. Silence is no error."""
-    others, topology = Others(files=choices.files), diagnosis.topology
+    others = Others(files=choices.files)
+    topology = diagnosis.topology
     if choices.endpoints_from is not ParameterSource.DEFAULT:
         others.named = choices.endpoints
     if topology is not None and not diagnosis.sharers():

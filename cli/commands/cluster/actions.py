@@ -30,7 +30,8 @@ class Operator:
     """Changes the members on a person's behalf. All methods raise KvstoreError and CommandFailed."""
 
     def __init__(self, nodes: Nodes, output: str | None) -> None:
-        self._members, self._output = Members(nodes), output
+        self._members = Members(nodes)
+        self._output = output
 
     async def stage(self, step: str, **fields: object) -> ExitCode:
         """One more step."""

@@ -33,7 +33,9 @@ def _id(text: str) -> str:
     return text
 
 
-NAME, ADDRESS, ID = _kind("name", parse_name), _kind("address", parse_address), _kind("id", _id)
+NAME = _kind("name", parse_name)
+ADDRESS = _kind("address", parse_address)
+ID = _kind("id", _id)
 ZONE = _kind("zone", lambda text: text and parse_name(text))
 
 

@@ -40,7 +40,9 @@ async def follow(members: Members, number: int) -> Progress:
 
 
 async def _watch(members: Members, number: int, bar: Bar) -> Progress:
-    epoch, heard_s, hindrances = number, time.monotonic(), _Hindrances(bar)
+    epoch = number
+    heard_s = time.monotonic()
+    hindrances = _Hindrances(bar)
     shown = Progress("none", 0)
     while True:
         now = await _news(members, epoch)
@@ -53,7 +55,8 @@ async def _watch(members: Members, number: int, bar: Bar) -> Progress:
             told = "the change has ended, and another was committed before a node said how"
             raise CommandFailed(f"{told}: `kvstore status` shows the members", ExitCode.UNKNOWN)
         else:
-            epoch, heard_s = now.epoch, time.monotonic()
+            epoch = now.epoch
+            heard_s = time.monotonic()
             if not now.waits_for or (now.epoch, now.share_done) >= (shown.epoch, shown.share_done):
                 shown = now  # else a node is away, and what it has copied is on its disk, though nobody counts it
             bar.show(how_far(shown), 1.0 if now.state == "done" else min(shown.share_done, 0.99), 1.0)

@@ -10,7 +10,9 @@ from kvstore.tools.copy.report import Differences, Report
 
 def conclude(report: Report, output: str | None, *, only_checks: bool) -> None:
     """Raises CommandFailed unless the target has all of the source."""
-    different, kept, refused = report.different, report.kept, report.refused
+    different = report.different
+    kept = report.kept
+    refused = report.refused
     _name(different)
     _name(kept)
     if kept.count:

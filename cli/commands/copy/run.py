@@ -50,7 +50,8 @@ class Job:
     def run(self) -> Report:
         """Raises CommandFailed, UsageError, BackupError, OSError."""
         with Progress() as self._progress:
-            self._report, self._quiet_until_s = Report(self._progress.show, self._progress.say), 0.0
+            self._report = Report(self._progress.show, self._progress.say)
+            self._quiet_until_s = 0.0
             try:
                 signals.run(self._run())
             except KvstoreError as error:
@@ -97,7 +98,8 @@ class Job:
         return side
 
     async def _into_backup(self, source: Side | Saved, path: Path) -> None:
-        report, credentials = self._report, self.source.credentials
+        report = self._report
+        credentials = self.source.credentials
         if isinstance(source, Saved):
             if path in [one.path.resolve() for one in source.chain]:
                 raise click.UsageError(f"FROM builds on {path}, and nothing was copied; name another target")

@@ -172,7 +172,8 @@ class SteadyWriter:
         return number in self.acknowledged[-1:] or number in self.unknown
 
     async def _write(self) -> None:
-        number, last_at = 0, time.monotonic()
+        number = 0
+        last_at = time.monotonic()
         while not self._over.is_set():
             number += 1
             try:
@@ -337,7 +338,8 @@ async def _refusal(stage: Stage, story: Story, alone: str) -> tuple[QuorumUnavai
     return await story.until(attempt, f"{alone} to refuse a strong write")
 
 
-LOCK, KEY = "report", "report"
+LOCK = "report"
+KEY = "report"
 TTL_S = 2.0
 """The lease: short, because the story waits for its end."""
 TAKE_OVER_S = 30.0

@@ -69,7 +69,10 @@ COLUMNS_MAX = 100
 PATIENCE_S = 15.0
 """For one thing to come true: what takes a second on an idle machine has room on a busy one."""
 POLL_EVERY_S = 0.05
-_GREEN, _RED, _BOLD, _PLAIN = "\x1b[32m", "\x1b[1;31m", "\x1b[1m", "\x1b[0m"
+_GREEN = "\x1b[32m"
+_RED = "\x1b[1;31m"
+_BOLD = "\x1b[1m"
+_PLAIN = "\x1b[0m"
 
 Seen = TypeVar("Seen")
 
@@ -107,7 +110,8 @@ class Story:
         """Takes down whether the claim was seen, and says by what."""
         finding = self._findings[claim]
         if finding.seen is not False:  # once not seen, a claim stays so
-            finding.seen, finding.evidence = seen, evidence
+            finding.seen = seen
+            finding.evidence = evidence
         indent = " " * (5 + len(finding.mark))
         self._print(f"   {self._mark(finding)}  {self._wrapped(finding.evidence, indent).removeprefix(indent)}")
 

@@ -132,7 +132,8 @@ def _transferred(
     """The report of the work, with progress shown."""
     from kvstore.client.async_client import AsyncClient  # noqa: PLC0415 - see cli/opening.py
 
-    progress, began_s = Progress(verb), time.monotonic()
+    progress = Progress(verb)
+    began_s = time.monotonic()
     # Whatever became of a put, the next try puts the same.
     store = store_of(choices, timeout_s=give_up_after, routing=routing, may_repeat=True)
 
@@ -156,7 +157,8 @@ def _transferred(
 @contextmanager
 def _explained(say: Callable[[str], None]) -> Iterator[None]:
     """Tells a person who sees nothing happen why that is, once in a while."""
-    log, next_s = logging.getLogger("kvstore.client"), 0.0
+    log = logging.getLogger("kvstore.client")
+    next_s = 0.0
 
     def tell(record: logging.LogRecord) -> bool:
         nonlocal next_s

@@ -233,9 +233,11 @@ def read_notes(folder: Path, *, may_be_cut: bool = False) -> dict[str, Note] | N
     try:
         return parse_notes(read_text(path), may_be_cut=may_be_cut) if path.is_file() else None
     except OSError as error:
-        why, remedy = f"{path} can't be read: {error.strerror}", "Make it readable"
+        why = f"{path} can't be read: {error.strerror}"
+        remedy = "Make it readable"
     except ValueError as error:
-        why, remedy = f"{path}, {error}", "Correct that, or delete what is wrong to do without it"
+        why = f"{path}, {error}"
+        remedy = "Correct that, or delete what is wrong to do without it"
     raise CommandFailed(
         f"{why}. It holds what the files there can't say: keys, content types, times of expiry. "
         f"So nothing was done. {remedy}"

@@ -90,7 +90,8 @@ class TargetFolder:
         except OSError as error:
             raise CommandFailed(f"{self.path} can't be written to: {error.strerror}") from error
         noted = read_notes(self.path, may_be_cut=True)
-        self._had_notes, self._notes = noted is not None, noted or {}
+        self._had_notes = noted is not None
+        self._notes = noted or {}
         for entry in entries_below(self.path):
             if entry.is_folder:
                 self._folders.add(entry.path)

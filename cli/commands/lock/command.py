@@ -144,7 +144,8 @@ def resign_command(choices: Choices, *, name: str, token: str) -> None:
 
 def _by_token(choices: Choices, done: str, what: str, name: str, token: str) -> None:
     """done: renewed, released or resigned, as is shown in the end."""
-    doing, secret = "renewing" if done == "renewed" else "giving back", token_of(token)
+    doing = "renewing" if done == "renewed" else "giving back"
+    secret = token_of(token)
 
     async def work(store: Store) -> None:
         step = store.renew if done == "renewed" else store.release

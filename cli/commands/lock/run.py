@@ -173,8 +173,13 @@ class LockRun:
     def __init__(
         self, choices: Choices, command: Sequence[str], owner: str, *, name: str, ttl: float, wait: float, permits: int
     ) -> None:
-        self._choices, self._command, self._owner, self._name = choices, command, owner, name
-        self._ttl_s, self._wait_s, self._permits = ttl, wait, permits
+        self._choices = choices
+        self._command = command
+        self._owner = owner
+        self._name = name
+        self._ttl_s = ttl
+        self._wait_s = wait
+        self._permits = permits
         self._process: CommandProcess | None = None
         self._is_over = False
         self._task: asyncio.Task[object] | None = None
@@ -207,7 +212,8 @@ class LockRun:
 
     async def _run_command(self, lock: AsyncLock, taken: Sequence[signal.Signals]) -> int:
         """Starts the command and waits for its end, or brings it about."""
-        loop, grace_s = asyncio.get_running_loop(), grace_s_of(self._ttl_s)
+        loop = asyncio.get_running_loop()
+        grace_s = grace_s_of(self._ttl_s)
         fence = lock.fence if self._permits == 1 else None
         environment = environment_of(os.environ, self._choices, self._name, fence)
         self._task = None
@@ -225,7 +231,8 @@ class LockRun:
                 raise self._lost(f"the command was ended, with exit code {await ended}", code)
             return ended.result()
         finally:
-            self._process, self._is_over = None, True
+            self._process = None
+            self._is_over = True
             lost.cancel()
 
     def _heed(self, number: signal.Signals, from_terminal: bool) -> None:

@@ -54,7 +54,8 @@ def _on_q(leave: Callable[[], object]) -> Iterator[None]:
     if not IS_POSIX or not sys.stdin.isatty():
         yield
         return
-    keyboard, loop = sys.stdin.fileno(), asyncio.get_running_loop()
+    keyboard = sys.stdin.fileno()
+    loop = asyncio.get_running_loop()
 
     def read() -> None:
         typed = b""

@@ -20,7 +20,8 @@ class Source:
     """The endpoints, and the members that they have named."""
 
     def __init__(self, nodes: Nodes) -> None:
-        self._nodes, self._addresses = nodes, list(nodes.endpoints)
+        self._nodes = nodes
+        self._addresses = list(nodes.endpoints)
 
     async def report(self) -> Report:
         """Of the first node that gives one. Raises NoNodeReachable or NotAllowed."""

@@ -31,7 +31,9 @@ WORKLOADS = (
     "watch",
 )
 """As kvstore/tools/verify/runs.py has them; written here, too, because --help must not pay for a client."""
-RATE_MAX, CONCURRENCY_MAX, SEED_MAX = 5_000, 200, 2**32
+RATE_MAX = 5_000
+CONCURRENCY_MAX = 200
+SEED_MAX = 2**32
 FAULTS = (
     "kill, pause, restart, wipe, partition (isolate, halves, bridge, one-way), slow, lossy, duplicate, reorder, "
     "clock (clock-jump, clock-drift), disk (disk-full, disk-fails), members (join, leave, replace), all, none"

@@ -175,7 +175,8 @@ def _conclude(plan: Plan, result: Result, output: str | None) -> ExitCode:
     note(f"kvstore verify: judging {len(history):,} operations")
     judgement = judge_aloud(history)
     code, in_a_word = _ending(judgement.verdict, result)
-    done, faults = _operation_rows(history), _fault_rows(result.faults)
+    done = _operation_rows(history)
+    faults = _fault_rows(result.faults)
     more = {
         "exit_code": int(code),
         "run": plan.run_id,

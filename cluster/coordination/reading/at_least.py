@@ -22,7 +22,8 @@ from kvstore.cluster.protocol.messages import Held, Prepare, Read, Refused
 from kvstore.cluster.protocol.snapshot_entries import RESTORE_KEY, Mark
 from kvstore.storage.ballot import NONE, unix_ms_of, version_text
 
-ASK_S, PAUSE_S = 0.25, 0.02
+ASK_S = 0.25
+PAUSE_S = 0.02
 """How long a replica has to answer, and the pause before all are asked again; both grow with each round."""
 LAG_ROUNDS = 3
 """A version that is still missing after this many rounds is compared with the time of the last restore."""
@@ -30,12 +31,17 @@ LAG_ROUNDS = 3
 
 async def read_at_least(parts: Parts, coordinator: Coordinator, request: ReadRequest) -> ReadOutcome:
     """Waits for its version, or a newer one, as long as the request allows."""
-    now_s, key, version, rounds = parts.context.clock.monotonic_s, request.key, request.at_least, 0
+    now_s = parts.context.clock.monotonic_s
+    key = request.key
+    version = request.at_least
+    rounds = 0
     deadline_s = now_s() + request.timeout_s
     outcome = await coordinator.read(request)
-    restored_ms, is_on_no_replica = None, False
+    restored_ms = None
+    is_on_no_replica = False
     while isinstance(outcome, Found) and (outcome.record is None or outcome.record.origin < version):
-        topology, rounds = parts.topology(), rounds + 1
+        topology = parts.topology()
+        rounds = rounds + 1
         without_it = set()
         for slot in parts.context.roster.readable(topology.replicas_of(key)):
             within_s = min(ASK_S * rounds, deadline_s - now_s())

@@ -58,7 +58,8 @@ class DigestReads:
             safely(digest_read.ask, slot)
 
     def _send(self) -> None:
-        gathered, self._gathered = self._gathered, {}
+        gathered = self._gathered
+        self._gathered = {}
         for slot, digest_read in gathered.items():
             safely(digest_read.ask, slot)
 
@@ -68,7 +69,8 @@ class _DigestRead(Watched):
 
     def __init__(self, context: Context, epoch: int) -> None:
         """epoch: that of its first read, and so the oldest."""
-        self._context, self.epoch = context, epoch
+        self._context = context
+        self.epoch = epoch
         self._is_over = False
         self.keys: list[bytes] = []
         self.readings: list[tuple[Reading, Record | None]] = []
@@ -97,7 +99,9 @@ class _DigestRead(Watched):
         """The readings, which nobody holds on to from now on: a slow replica's answer may be long in coming."""
         self._is_over = True
         self._context.sweeper.discard(self)
-        readings, self.readings, self.keys = self.readings, [], []
+        readings = self.readings
+        self.readings = []
+        self.keys = []
         return readings
 
     def _give_up(self) -> None:

@@ -45,7 +45,8 @@ BEHIND_INTERNAL = b"\0\xff"
 """Keys are UTF-8: no key that begins with NUL comes behind this one, and every other does."""
 SCAN_SLACK = 16
 """Asked for beyond the page's limit, so that a few tombstones don't cost another round."""
-STRONG_READS_AT_ONCE, STRONG_READ_BYTES_MAX = 32, 4 << 20
+STRONG_READS_AT_ONCE = 32
+STRONG_READ_BYTES_MAX = 4 << 20
 """A strong read fetches the value, even for a listing that does not show it."""
 
 Read = Callable[[ReadRequest], Awaitable[ReadOutcome]]
@@ -56,7 +57,10 @@ class Listing:
     """Answers list requests."""
 
     def __init__(self, context: Context, read: Read, topology: Callable[[], Topology], own_slot: int) -> None:
-        self._context, self._read, self._topology, self._own_slot = context, read, topology, own_slot
+        self._context = context
+        self._read = read
+        self._topology = topology
+        self._own_slot = own_slot
 
     async def page(self, request: ListRequest) -> ListOutcome:
         """One page of live keys, or why there is none."""
@@ -74,13 +78,15 @@ class Listing:
             return targets
         is_alone = targets == (self._own_slot,)
         entries: list[ScanEntry] = []
-        after, heard = _start_of(request), targets
+        after = _start_of(request)
+        heard = targets
         while True:
             pages = await self._scan(topology, targets, request, after, request.limit - len(entries), deadline_s)
             heard = tuple(pages)
             short = _partition_short_of(topology, heard, request.needed)
             if short is not None and is_alone:  # what it holds of this page is damaged: the others are asked, too
-                is_alone, targets = False, self._all_alive(topology, request)
+                is_alone = False
+                targets = self._all_alive(topology, request)
                 if isinstance(targets, Unavailable):
                     return targets
                 continue

@@ -24,7 +24,9 @@ class Repair:
     """The repair of one key after one read."""
 
     def __init__(self, context: Context, topology: Topology, key: bytes) -> None:
-        self._context, self._topology, self._key = context, topology, key
+        self._context = context
+        self._topology = topology
+        self._key = key
         self._record: Record | None = None
         self._is_proposed = False
 

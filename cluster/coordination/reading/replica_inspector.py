@@ -83,7 +83,8 @@ class Copies:
     """Asks replicas what they hold. Those to which a partition is still moving are left out."""
 
     def __init__(self, context: Context, topology: Callable[[], Topology]) -> None:
-        self._context, self._topology = context, topology
+        self._context = context
+        self._topology = topology
 
     async def of_key(self, key: bytes, timeout_s: float) -> Compared:
         """With their values; of a key that a transaction holds, those from before it."""
@@ -94,7 +95,8 @@ class Copies:
         return confirm(first, await self._look_at_key(key, timeout_s / 2))
 
     async def _look_at_key(self, key: bytes, timeout_s: float) -> Compared:
-        topology, now_ms = self._topology(), self._context.clock.wall_ms()
+        topology = self._topology()
+        now_ms = self._context.clock.wall_ms()
         partition = partition_of(key, topology.partitions)
         answers = await self._ask(topology.homes[partition], Read(key, value=True), timeout_s)
         copies = []
@@ -116,7 +118,8 @@ class Copies:
         return second._replace(keys=[confirm(suspects.get(one.key), one) for one in second.keys])
 
     async def _look_at_page(self, scan: Scan, timeout_s: float) -> ComparedPage:
-        topology, now_ms = self._topology(), self._context.clock.wall_ms()
+        topology = self._topology()
+        now_ms = self._context.clock.wall_ms()
         answers = await self._ask(topology.by_slot, scan, timeout_s)
         pages = {slot: answer for slot, answer in answers.items() if isinstance(answer, Scanned)}
         entries = {(slot, entry.key): entry for slot, page in pages.items() for entry in page.entries}
@@ -135,7 +138,8 @@ class Copies:
 
     async def _ask(self, slots: Iterable[int], request: Read | Scan, timeout_s: float) -> dict[int, Answer | None]:
         """None of those that seem to be away."""
-        transport, unasked = self._context.transport, dict.fromkeys(slots)
+        transport = self._context.transport
+        unasked = dict.fromkeys(slots)
         alive = list(filter(transport.is_alive, unasked))
         answers = await asyncio.gather(*(ask(transport, slot, request, timeout_s) for slot in alive))
         return unasked | dict(zip(alive, answers, strict=True))

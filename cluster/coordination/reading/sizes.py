@@ -27,7 +27,8 @@ class ValueSizes:
     """Looks up sizes in this node's replica, and asks other replicas where that is not enough."""
 
     def __init__(self, parts: Parts) -> None:
-        self._parts, self._cache = parts, parts.replica.states.cache
+        self._parts = parts
+        self._cache = parts.replica.states.cache
         self._queued: dict[int, list[_Lookup]] = {}
         """The lookups of this turn of the event loop, by the slot of the replica that they ask."""
 
@@ -47,7 +48,8 @@ class ValueSizes:
         With `quorum`, a majority is asked and the newest record counts, so a replica that missed writes does not
         mislead the caller. Keys for which no replica responds in time are left out.
         """
-        parts, topology = self._parts, self._parts.topology()
+        parts = self._parts
+        topology = self._parts.topology()
         first: defaultdict[int, list[bytes]] = defaultdict(list)
         spare: defaultdict[int, list[bytes]] = defaultdict(list)
         count = topology.majority if quorum else 1
@@ -101,7 +103,8 @@ class ValueSizes:
         return reply.entries if isinstance(reply, Digests) else ()
 
     async def _own_entries(self, keys: Sequence[bytes]) -> list[ScanEntry]:
-        entries, cold = [], []
+        entries = []
+        cold = []
         for key in keys:
             if (state := self._parts.replica.peek(key)) is None:
                 cold.append(key)

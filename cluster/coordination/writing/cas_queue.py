@@ -58,7 +58,8 @@ class Contests:
     """Proposes changes that are on the condition that a version is there; where several meet, one at a time."""
 
     def __init__(self, context: Context, propose: Callable[[Batch], None]) -> None:
-        self.context, self.propose = context, propose
+        self.context = context
+        self.propose = propose
         self.of: dict[bytes, Contest] = {}
         """By key."""
         self._turn = self._number = 0
@@ -103,7 +104,8 @@ class Contest(Watched):
     """That of one key, as long as somebody waits."""
 
     def __init__(self, contests: Contests, key: bytes) -> None:
-        self._contests, self._key = contests, key
+        self._contests = contests
+        self._key = key
         self._line: list[_Waiting] = []
         """A heap."""
         self._called = 0
@@ -144,7 +146,8 @@ class Contest(Watched):
 
     def _go_on(self) -> None:
         """The next one's turn, unless it is somebody's. Whoever is told something may come again at once."""
-        contests, one = self._contests, None
+        contests = self._contests
+        one = None
         if not (self._called or self._proposed):
             if not self._line:
                 del contests.of[self._key]

@@ -58,14 +58,16 @@ def coalesced(first: Write, waiting: deque[Write], majority: int, now_s: float) 
         return first
     for _ in along:
         waiting.popleft()
-    together, (last, place) = (first, *along), along[-1]
+    together = (first, *along)
+    (last, place) = along[-1]
     deadline_s = min(batch.deadline_s for batch, _ in together)
     return Batch((last.changes[place],), majority, deadline_s, partial(_tell_each, together)), 0
 
 
 def _may_go(first: Write, majority: int, now_s: float, is_alike: Callable[[object], bool], write: Write) -> bool:
     batch, place = write
-    apart_s, left_s = abs(batch.deadline_s - first[0].deadline_s), batch.deadline_s - now_s
+    apart_s = abs(batch.deadline_s - first[0].deadline_s)
+    left_s = batch.deadline_s - now_s
     is_in_time = apart_s <= APART_S_MAX and left_s >= LEFT_S_MIN
     return is_in_time and batch.needed <= majority and is_alike(batch.changes[place][1])
 
@@ -78,7 +80,8 @@ def folded(
     The base has not expired. again: is given them where it turns out to be there no longer.
     """
     assert prepared.base is not None
-    base, edits = prepared.base, list[Edit]()
+    base = prepared.base
+    edits = list[Edit]()
 
     def is_alike(change: object) -> bool:
         return (
@@ -87,16 +90,19 @@ def folded(
             and not record.is_expired(change.now_ms)
         )
 
-    record, size = base, 0
+    record = base
+    size = 0
     for batch, place in takewhile(partial(_may_go, writes[0], majority, now_s, is_alike), writes):
         edit = cast(Edit, batch.changes[place][1])
         if size > FOLDED_BYTES_MAX or (after := edit.apply(record, prepared.ballot)) is None:
             break
         edits.append(edit)
-        record, size = after, size + len(after.value or b"")
+        record = after
+        size = size + len(after.value or b"")
     if not edits or base.value is None:
         return None
-    together, key = list(writes[: len(edits)]), writes[0][0].changes[writes[0][1]][0]
+    together = list(writes[: len(edits)])
+    key = writes[0][0].changes[writes[0][1]][0]
     unchanged = Condition(ConditionKind.IF_VERSION, base.origin)
     put = Put(record.value, record.content_type, unchanged, record.expires_at_ms, keeps_value=only_touch(edits))
 
@@ -138,7 +144,9 @@ def logged_run(
 
     candidates = list(takewhile(partial(_may_go, writes[0], majority, now_s, is_alike), writes))
     assert prepared.base is not None
-    record, size, count = prepared.base, 0, 0
+    record = prepared.base
+    size = 0
+    count = 0
     for batch, place in candidates:
         change = cast("Put | Edit", batch.changes[place][1])
         assert change.request is not None
@@ -149,13 +157,15 @@ def logged_run(
         if (after := change.apply(record, ballot_below(prepared.ballot, len(candidates) - 1 - count))) is None:
             break
         record = retries.successor(change, record, after)
-        size, count = size + len(record.value or b""), count + 1
+        size = size + len(record.value or b"")
+        count = count + 1
     if not count:
         return None
     together = candidates[:count]
 
     def ended(outcomes: Sequence[tuple[int, Outcome]]) -> None:
-        ((_, end),), undecided = outcomes, []
+        ((_, end),) = outcomes
+        undecided = []
         for write in together:
             request = retries.request_of(write[0].changes[write[1]][1])
             outcome = request and type(end) is Settled and retries.logged_outcome(end.record, request, end.replicas)

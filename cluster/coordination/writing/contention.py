@@ -32,7 +32,9 @@ class Company:
 
     def __init__(self, own_slot: int, now_s: Callable[[], float], weak_accepts: Sequence[int]) -> None:
         """weak_accepts: how many accepts of weak writes have come to this node's replica, by partition."""
-        self._own_slot, self._now_s, self._weak_accepts = own_slot, now_s, weak_accepts
+        self._own_slot = own_slot
+        self._now_s = now_s
+        self._weak_accepts = weak_accepts
         self._seen = [0] * len(weak_accepts)
         self._alone_from_s = [0.0] * len(weak_accepts)
         self.came()

@@ -38,7 +38,9 @@ class MergeBack:
         self, context: Context, topology: Callable[[], Topology], forget: Callable[[bytes, int], object]
     ) -> None:
         """forget(key, origin) removes a record from the disk."""
-        self._context, self._topology, self._forget = context, topology, forget
+        self._context = context
+        self._topology = topology
+        self._forget = forget
         self._records: dict[bytes, dict[int, Record]] = {}
         self._under_way: set[bytes] = set()
         self._next: deque[bytes] = deque()
@@ -123,7 +125,8 @@ class MergeBack:
 
     def _settled(self, key: bytes, origin: int) -> None:
         """The key is settled on this origin or a newer one."""
-        records, partition = self._records[key], self._partition_of(key)
+        records = self._records[key]
+        partition = self._partition_of(key)
         for old in [old for old in records if old <= origin]:
             self._count -= 1
             self.size_bytes -= size_of(key, records.pop(old))

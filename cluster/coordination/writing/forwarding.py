@@ -55,15 +55,20 @@ class Forwarding(Watched):
     """
 
     def __init__(self, context: Context, batch: Batch, places: Sequence[int], offer_to_others: OfferToOthers) -> None:
-        self._context, self._batch, self._offer_to_others = context, batch, offer_to_others
-        self.deadline_s, self.patience_s = batch.deadline_s, context.clock.monotonic_s() + PATIENCE_S
+        self._context = context
+        self._batch = batch
+        self._offer_to_others = offer_to_others
+        self.deadline_s = batch.deadline_s
+        self.patience_s = context.clock.monotonic_s() + PATIENCE_S
         self._waiting = dict(enumerate(places))
         """Those without an outcome: their places in the message, and in the batch."""
 
     def send(self, primary: int, refused_by: tuple[int, ...]) -> None:
         """Hands them over. refused_by: the nodes that surely did not take them."""
-        context, batch = self._context, self._batch
-        self._primary, self._refused_by = primary, refused_by
+        context = self._context
+        batch = self._batch
+        self._primary = primary
+        self._refused_by = refused_by
         context.sweeper.add(self)
         budget_ms = int((batch.deadline_s - context.clock.monotonic_s()) * BUDGET_SHARE * 1000)
         changes = cast("list[tuple[bytes, Put]]", [batch.changes[place] for place in self._waiting.values()])
@@ -119,7 +124,8 @@ class Forwarding(Watched):
     def _end(self) -> list[int]:
         """Those that were left, which are no longer waited for here."""
         self._context.sweeper.discard(self)
-        left, self._waiting = list(self._waiting.values()), {}
+        left = list(self._waiting.values())
+        self._waiting = {}
         return left
 
     def _nobody_knows(self, places: list[int]) -> None:
@@ -146,7 +152,10 @@ class Forwards:
     def __init__(
         self, primary: Primary, fitness: Fitness, topology: Callable[[], Topology], own_slot: int, clock: Clock
     ) -> None:
-        self._primary, self._fitness, self._topology, self._own_slot = primary, fitness, topology, own_slot
+        self._primary = primary
+        self._fitness = fitness
+        self._topology = topology
+        self._own_slot = own_slot
         self._now_s = clock.monotonic_s
         self.admission = Admission()
         self.is_closed = False
@@ -154,7 +163,8 @@ class Forwards:
 
     def handle(self, forward: Forward | ForwardMany, age_ms: int, respond: Respond, token: int) -> None:
         """Proposes each of the changes for itself, and tells of each as soon as it has ended."""
-        began_s, left_s = self._now_s(), (forward.budget_ms - age_ms) / 1000
+        began_s = self._now_s()
+        left_s = (forward.budget_ms - age_ms) / 1000
         is_alone = isinstance(forward, Forward)
         changes = [(forward.key, forward.change)] if isinstance(forward, Forward) else forward.puts
         count = len(changes)
@@ -194,7 +204,8 @@ class Forwards:
             is_room_needed = any(change_needs_room(key, change) for key, change in changes)
             if (reason := self._fitness.why_no_writes(is_room_needed)) is not None:
                 return reason
-        topology, roster = self._topology(), self._primary.context.roster
+        topology = self._topology()
+        roster = self._primary.context.roster
         for partition in set(slices_of([key for key, _ in changes], topology.partitions)):
             if not topology.keeps(self._own_slot, partition):
                 return "this node holds no replica of the key"

@@ -21,7 +21,8 @@ from kvstore.storage.record import Record
 
 PATIENCE_S = 0.25
 """How long an intent stands before it is asked whether its coordinator is still at work, and between two askings."""
-LONG, HOLDS_LEFT_MIN = 8, 2
+LONG = 8
+HOLDS_LEFT_MIN = 2
 """Where so many wait, who gets the key should have so many times as long left as the one before has held it."""
 NEVER = float("inf")
 
@@ -30,7 +31,8 @@ class Line(Watched):
     """That of one key, while it is held or somebody waits."""
 
     def __init__(self, lines: Lines, key: bytes) -> None:
-        self._lines, self.key = lines, key
+        self._lines = lines
+        self.key = key
         self.holder: Attempt | None = None
         self.since_s = 0.0
         self.waiting: deque[Write] = deque()
@@ -82,12 +84,14 @@ class Lines:
 
     def __init__(self, context: Context, put_first: Callable[[bytes, list[Write]], None]) -> None:
         """put_first: has these proposed before all others that wait for their turn at the key."""
-        self.context, self._put_first = context, put_first
+        self.context = context
+        self._put_first = put_first
         self.of: dict[bytes, Line] = {}
 
     def settled(self, key: bytes, change: object, record: Record | None, *, is_new: bool) -> None:
         """The change has left this on a majority. is_new: whether it put it there."""
-        intent, line = intent_of(record), self.of.get(key)
+        intent = intent_of(record)
+        line = self.of.get(key)
         if intent is None:
             if line is not None and (line.holder is not None or type(change) is Lock):
                 self.let_go(line)
@@ -127,7 +131,8 @@ class Lines:
     def let_go(self, line: Line) -> None:
         """Nobody holds it: those go on that are before the next who will, and that one."""
         now_s = self.context.clock.monotonic_s()
-        line.holder, line.patience_s = None, now_s + PATIENCE_S
+        line.holder = None
+        line.patience_s = now_s + PATIENCE_S
         if len(line.waiting) >= LONG:
             line.pass_over(now_s + HOLDS_LEFT_MIN * (now_s - line.since_s))
         going: list[Write] = []

@@ -70,7 +70,9 @@ class KeyQueue(Watched):
         if self._began_s > float("-inf"):
             took_s = (now_s - self._began_s) / self.served
             self._turn_s += (took_s - self._turn_s) * (WEIGHT if self._turn_s else 1.0)
-        self._began_s, self.served, self.behind = now_s, 1, 0
+        self._began_s = now_s
+        self.served = 1
+        self.behind = 0
 
     def expire(self, now_s: float) -> None:
         """Those whose time ran out here are told so: nothing of them was sent."""

@@ -101,8 +101,12 @@ class Primary:
         known_state(key) returns the key's state in this node's replica, or None if that needs a disk read.
         """
         self._known_state = known_state
-        self._topology, self.unprepared, self._floor_of = topology, unprepared, floor_of
-        self.context, self.prepared, self.company = context, prepared, company
+        self._topology = topology
+        self.unprepared = unprepared
+        self._floor_of = floor_of
+        self.context = context
+        self.prepared = prepared
+        self.company = company
         self._clock_offset_max_ms = int(clock_offset_max_s * 1000)
         self._now_s = context.clock.monotonic_s
         self.queues: dict[bytes, KeyQueue | None] = {}
@@ -205,7 +209,8 @@ class Primary:
         prepared_for: list[Write] = []
         comparing: list[Prepare] = []
         compared_for: list[Write] = []
-        next_ballots, expired_up_to = iter(self.context.ballots.ticks(len(writes))), self.prepared.expired_up_to()
+        next_ballots = iter(self.context.ballots.ticks(len(writes)))
+        expired_up_to = self.prepared.expired_up_to()
         there = votes_of(writes, topology)(alive)
         if there < topology.n:
             self.company.came()
@@ -215,8 +220,11 @@ class Primary:
             if there < batch.needed:
                 self.end(write, Unavailable(batch.needed, there, topology.names(alive)))
                 continue
-            prepared, queue = self.prepared.take(key, expired_up_to), self.queues[key]
-            going, accept, ballot = write, None, next(next_ballots)
+            prepared = self.prepared.take(key, expired_up_to)
+            queue = self.queues[key]
+            going = write
+            accept = None
+            ballot = next(next_ballots)
             if prepared is None or not self._may_use(key, prepared.ballot, topology, change):
                 prepared = None
             elif queue is not None and queue.waiting:
@@ -313,7 +321,8 @@ class Primary:
         is_live = prepared.base is not None and not prepared.base.is_expired(self.context.ballots.now_ms())
         if is_live and (is_logged or type(change) is Edit):
             some = [write, *islice(queue.waiting, ROOM if prepared.ballot == queue.roomy else 0)]
-            now_s, again = self._now_s(), partial(self._put_first, key)
+            now_s = self._now_s()
+            again = partial(self._put_first, key)
             if is_logged:
                 may_use_ballot = partial(self._may_use, key, prepared.ballot, topology)
                 fold = logged_run(some, prepared, topology.majority, now_s, may_use_ballot, again)
@@ -323,7 +332,8 @@ class Primary:
                 write, record, count = fold
                 for _ in range(count - 1):
                     queue.waiting.popleft()
-                queue.served, queue.roomy = count, next_ballot
+                queue.served = count
+                queue.roomy = next_ballot
                 return write, Accept(key, record, next_ballot)
         if prepared.ballot == queue.roomy:
             count = len(queue.waiting)
@@ -370,7 +380,8 @@ class Primary:
             floor=partial(self._floor_of, key),
         )
         steps = proposer.run(just_promised) if begun is None else proposer.carry_on(begun)
-        decided, undecided = partial(self.decided, write, topology), partial(self._undecided, write, proposer)
+        decided = partial(self.decided, write, topology)
+        undecided = partial(self._undecided, write, proposer)
         slots = topology.replicas_of(key)
         Drive(self.context, key, steps, slots, batch.deadline_s, decided, undecided, topology, votes).start()
 
@@ -430,7 +441,8 @@ class Primary:
         spread = Spread(key, record, needed=batch.needed, majority=topology.majority, votes=topology.votes_of(key))
 
         def reached(slots: tuple[int, ...]) -> None:
-            request, names = retries.request_of(change), topology.names(slots)
+            request = retries.request_of(change)
+            names = topology.names(slots)
             tell(write, (request and retries.logged_outcome(record, request, names)) or _outcome_of(change, end, names))
 
         def fell_short() -> None:

@@ -47,8 +47,13 @@ class Succession:
         own_slot: int,
         tasks: Tasks,
     ) -> None:
-        self._context, self._primary, self._offer, self._tasks = context, primary, offer, tasks
-        self._topology, self._own_slot, self._now_s = topology, own_slot, context.clock.monotonic_s
+        self._context = context
+        self._primary = primary
+        self._offer = offer
+        self._tasks = tasks
+        self._topology = topology
+        self._own_slot = own_slot
+        self._now_s = context.clock.monotonic_s
         self._holds: list[Container[int]] = []
         """The partitions of each reason to hold writes back."""
         self._held: dict[bytes, Write] = {}
@@ -70,7 +75,8 @@ class Succession:
     async def _relieve(self, slot: int) -> None:
         """A node that returns is fit by the word of some, and may not have met the one that stood in for it yet. One
         of the older protocol can't be asked, and has a moment to end what it has begun."""
-        roster, end_s = self._context.roster, self._now_s() + HOLD_S
+        roster = self._context.roster
+        end_s = self._now_s() + HOLD_S
         await until(lambda: slot in roster.protocols, HOLD_S, LOOK_S)
         await until(partial(roster.can_move, slot), min(MEET_S, end_s - self._now_s()), LOOK_S)
         if roster.can_move(slot):
@@ -78,7 +84,8 @@ class Succession:
 
     def entered(self, before: Topology) -> None:
         """Partitions have other replicas than under that topology."""
-        primary_of, own = self._context.roster.primary_of, self._own_slot
+        primary_of = self._context.roster.primary_of
+        own = self._own_slot
         pairs = enumerate(zip(before.replica_slots, self._topology().replica_slots, strict=True))
         gained = {one: was for one, (old, new) in pairs if primary_of(new) == own != (was := primary_of(old))}
         self._pass_on()
@@ -126,13 +133,15 @@ class Succession:
 
     def _let_go(self, partitions: Container[int]) -> None:
         self._holds.remove(partitions)
-        held, self._held = self._held, {}
+        held = self._held
+        self._held = {}
         for write in held.values():
             self._primary.resume(write)
 
     def _may_begin(self, write: Write) -> bool:
         """Whether the write, whose turn it is, begins here and now; else it is held back, or passed on."""
-        (batch, place), now_s = write, self._now_s()
+        (batch, place) = write
+        now_s = self._now_s()
         key, change = batch.changes[place]
         passes_on = self._has_retired or now_s < self._pass_on_until_s
         may_travel = passes_on and batch.passes < PASSES_MAX and not isinstance(change, Compute)

@@ -59,7 +59,9 @@ class Turn:
         in_any_order: also group writes whose replicas are the same but are preferred in another order.
         """
         self._in_any_order = in_any_order
-        self._context, self._topology, self._begin = context, topology, begin
+        self._context = context
+        self._topology = topology
+        self._begin = begin
         self._writes: list[Write] = []
 
     def add(self, write: Write) -> None:
@@ -69,8 +71,10 @@ class Turn:
         self._writes.append(write)
 
     def _end(self) -> None:
-        writes, self._writes = self._writes, []
-        topology, writable = self._topology(), self._context.roster.writable
+        writes = self._writes
+        self._writes = []
+        topology = self._topology()
+        writable = self._context.roster.writable
         alike: dict[Voters, list[Write]] = {}
         if topology.is_changed:  # N may have fallen since they were asked for
             for batch, _ in writes:
@@ -128,9 +132,13 @@ class Round(Watched, Generic[OwnerType]):
         writes: list[Write],
     ) -> None:
         """writes: whose they are, in the order of the request."""
-        self.owner, self.context = owner, owner.context
-        self.asked, self.topology, self._quorum = asked, topology, quorum
-        self.request, self.writes = request, writes
+        self.owner = owner
+        self.context = owner.context
+        self.asked = asked
+        self.topology = topology
+        self._quorum = quorum
+        self.request = request
+        self.writes = writes
         self.lost: list[int] = []
         """From whom no answer will come."""
         self.unpromised: set[int] = set()
@@ -142,7 +150,8 @@ class Round(Watched, Generic[OwnerType]):
         self._left_by: dict[int, list[int]] = {}
         """Of the places that somebody left out: who."""
         self._outstanding = set(asked)
-        self.epoch, self.count = topology.epoch, votes_of(writes, topology)
+        self.epoch = topology.epoch
+        self.count = votes_of(writes, topology)
         self.deadline_s = min([batch.asked_until_s for batch, _ in writes])
 
     # -- what a subclass brings --------------------------------------------------------------------------------------
@@ -195,7 +204,8 @@ class Round(Watched, Generic[OwnerType]):
         return self.hedges and len(self._granted_by) + len(self._outstanding) < len(self.asked)
 
     def _count(self) -> None:
-        left_by, count = self._left_by, self.count
+        left_by = self._left_by
+        count = self.count
         if count(self._granted_by) >= self._quorum:
             by_all = [place for place in self._open if place not in left_by]
             self._open = {place: None for place in self._open if place in left_by}
@@ -255,7 +265,8 @@ def messages_of(accepts: list[Accept], writes: list[Write]) -> Iterator[tuple[Ac
         size += size_of(accept)
         if size >= ROUND_BYTES_MAX or last == len(accepts):
             yield AcceptMany(accepts[first:last]), writes[first:last]
-            first, size = last, 0
+            first = last
+            size = 0
 
 
 def size_of(accept: Accept) -> int:

@@ -69,12 +69,16 @@ class AcceptRound(Round[Proposing]):
 
     def granted(self, places: list[int], slots: tuple[int, ...]) -> None:
         """Finish the writes that a majority has accepted."""
-        primary, accepts, names = self.owner, self.request.accepts, self.topology.names(slots)
+        primary = self.owner
+        accepts = self.request.accepts
+        names = self.topology.names(slots)
         written: dict[Batch, list[tuple[int, Written]]] = {}
         copies = self.count(slots)
         for at in places:
-            accept, (batch, place) = accepts[at], self.writes[at]
-            key, record = accept.key, accept.record
+            accept = accepts[at]
+            (batch, place) = self.writes[at]
+            key = accept.key
+            record = accept.record
             if at not in self.unpromised:
                 primary.prepared.put(key, accept.next_ballot, record)
             if primary.queues[key] is None and copies >= batch.needed and type(batch.changes[place][1]) is Put:
@@ -92,7 +96,8 @@ class AcceptRound(Round[Proposing]):
 
     def overdue(self, place: int) -> None:
         """Report an unknown outcome, because the accept was sent and its time has run out."""
-        write, votes = self.writes[place], self.votes(place)
+        write = self.writes[place]
+        votes = self.votes(place)
         origin = self.request.accepts[place].record.origin
         self.owner.end(write, Unknown(write[0].needed, len(votes), (), origin))
 
@@ -104,7 +109,8 @@ class PrepareRound(Round[Proposing]):
 
     def granted(self, places: list[int], slots: tuple[int, ...]) -> None:
         """Send the accepts of the puts whose ballots a majority has promised."""
-        next_ballots, writes = self.context.ballots.ticks(len(places)), [self.writes[at] for at in places]
+        next_ballots = self.context.ballots.ticks(len(places))
+        writes = [self.writes[at] for at in places]
         accepts = []
         for at, (batch, place), next_ballot in zip(places, writes, next_ballots, strict=True):
             key, put = batch.changes[place]
@@ -145,11 +151,13 @@ class ComparingPrepareRound(PrepareRound):
 
     def granted(self, places: list[int], slots: tuple[int, ...]) -> None:
         """Send the accepts of the keys on which these replicas agree."""
-        primary, replies = self.owner, [self._summaries[slot] for slot in slots]
+        primary = self.owner
+        replies = [self._summaries[slot] for slot in slots]
         accepts: list[Accept] = []
         writes: list[Write] = []
         for at in places:
-            prepare, write = self.request.prepares[at], self.writes[at]
+            prepare = self.request.prepares[at]
+            write = self.writes[at]
             own = primary.prepared.own_state(prepare.key)
             prepared = prepared_from(prepare.ballot, own, [summaries[at] for summaries in replies])
             if prepared is None:

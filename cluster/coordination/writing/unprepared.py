@@ -30,7 +30,8 @@ class UnpreparedPuts:
     """The state of these rules at one node."""
 
     def __init__(self, ballots: BallotClock, own_slot: int, clock_offset_max_s: float) -> None:
-        self._ballots, self._own_slot = ballots, own_slot
+        self._ballots = ballots
+        self._own_slot = own_slot
         self._skew_ms = int(2 * clock_offset_max_s * 1000)
         self._owner_since_ms = ballots.latest_ms()
         self._attempts: dict[RequestId, int] = {}
@@ -51,7 +52,8 @@ class UnpreparedPuts:
             return True
         lead_ms = 0 if self._is_owner(key, request, topology) else 2 * FRESH_MS
         ballots.absorb(ballot_of(request.created_ms + lead_ms, 0, 1))
-        attempts, arrivals = self._attempts, self._arrivals
+        attempts = self._attempts
+        arrivals = self._arrivals
         stale_ms = unix_ms_of(ballots.highest) - FRESH_MS
         while arrivals and arrivals[0].created_ms < stale_ms:
             del attempts[arrivals.popleft()]

@@ -58,8 +58,13 @@ class WeakWriter:
         keep_aside: KeepAside,
         clock_offset_max_s: float,
     ) -> None:
-        self.context, self._replica, self._topology, self.own_slot = context, replica, topology, own_slot
-        self.hints, self.keep_aside, self._clock_offset_max_s = hints, keep_aside, clock_offset_max_s
+        self.context = context
+        self._replica = replica
+        self._topology = topology
+        self.own_slot = own_slot
+        self.hints = hints
+        self.keep_aside = keep_aside
+        self._clock_offset_max_s = clock_offset_max_s
         self.under_way: dict[int, bytes] = {}
         """Of the writes that nobody but this node may know of: the key, by origin."""
         self._announcements = Announcements(context, topology().partitions)
@@ -109,7 +114,8 @@ class WeakWriter:
         """Whether the key's primary knows that there are weak writes; else it is told by this one, which then goes on
         by itself."""
         key = write[0].changes[write[1]][0]
-        primary, partition = topology.replicas_of(key)[0], partition_of(key, topology.partitions)
+        primary = topology.replicas_of(key)[0]
+        partition = partition_of(key, topology.partitions)
         if primary == self.own_slot or self._announcements.is_known(partition):
             return True
         go_on = _WeakWriting(self, write, record, topology).announced
@@ -150,7 +156,8 @@ class _WeakRound(Round[WeakWriter]):
             if is_anybody_gone:
                 self._conversation(at, slots).taken()
                 continue
-            origin, (batch, place) = self.request.accepts[at].record.origin, self.writes[at]
+            origin = self.request.accepts[at].record.origin
+            (batch, place) = self.writes[at]
             del self.owner.under_way[origin]
             told.setdefault(batch, []).append((place, Written(origin, len(slots), names)))
         for batch, outcomes in told.items():
@@ -176,14 +183,19 @@ class _WeakWriting(Watched):
     """One of them. In the sweeper only while it waits for this node's own disk."""
 
     def __init__(self, writer: WeakWriter, write: Write, record: Record, topology: Topology) -> None:
-        self._writer, self._of, self._topology = writer, write, topology
-        self._batch, self._key = write[0], write[0].changes[write[1]][0]
-        self._is_hintable, self.deadline_s = self._batch.is_hintable, self._batch.deadline_s
+        self._writer = writer
+        self._of = write
+        self._topology = topology
+        self._batch = write[0]
+        self._key = write[0].changes[write[1]][0]
+        self._is_hintable = self._batch.is_hintable
+        self.deadline_s = self._batch.deadline_s
         self._is_told = self._is_over = self._is_kept = False
         self._set_record(record)
 
     def _set_record(self, record: Record) -> None:
-        topology, slots = self._topology, self._topology.replicas_of(self._key)
+        topology = self._topology
+        slots = self._topology.replicas_of(self._key)
         self._record = record
         self._write = WeakWrite(
             self._key,
@@ -214,7 +226,9 @@ class _WeakWriting(Watched):
         if not is_anybody_there:
             self._keep_sole()
             return
-        context, slots, until_s = self._writer.context, self._topology.replicas_of(self._key), self._batch.asked_until_s
+        context = self._writer.context
+        slots = self._topology.replicas_of(self._key)
+        until_s = self._batch.asked_until_s
         Drive(
             context, self._key, self._write.run(), slots, until_s, self._ended, self.fell_short, self._topology
         ).start()
@@ -242,8 +256,10 @@ class _WeakWriting(Watched):
 
     def _missed(self) -> tuple[int, ...]:
         """The home replicas that will not have it by themselves. One that is merely slow will, for it was sent it."""
-        write, by_slot = self._write, self._topology.by_slot
-        is_writable, needs_room = self._writer.context.roster.is_writable, self._record.value is not None
+        write = self._write
+        by_slot = self._topology.by_slot
+        is_writable = self._writer.context.roster.is_writable
+        needs_room = self._record.value is not None
         return tuple(
             slot
             for slot in self._topology.replicas_of(self._key)
@@ -263,7 +279,8 @@ class _WeakWriting(Watched):
 
     def fell_short(self) -> None:
         """What comes of it depends on what was asked for, and on what stood in its way."""
-        writer, write = self._writer, self._write
+        writer = self._writer
+        write = self._write
         if write.met_wrong_clock:
             self._is_hintable = False  # what stands in its way may win over it in the end, and it was never read
         if write.must_be_kept and writer.hints.has_room(self._key, self._record):
@@ -321,7 +338,8 @@ class _WeakWriting(Watched):
 
     def _admit(self, reason: str = "") -> None:
         """Tells what is known of a write that fell short."""
-        names, needed = tuple(sorted(self._write.taken)), self._batch.needed
+        names = tuple(sorted(self._write.taken))
+        needed = self._batch.needed
         if self._write.may_be_applied or self._is_kept:
             self._tell(Unknown(needed, len(names), names, self._record.origin))
         else:

@@ -39,7 +39,8 @@ class _Found:
     """The grant that a token gives back, as the last look found it; a try in doubt may have given it back already."""
 
     def __init__(self, token: bytes, only: Identity | None) -> None:
-        self._token, self._only = token, only
+        self._token = token
+        self._only = only
         self._latest: Grant | None = None
         self._before: Grant | None = None
 
@@ -61,7 +62,9 @@ class Lock:
 
     def __init__(self, key: bytes, register: Register, watch: LeaseWatch) -> None:
         """key: what the watch knows the lock by."""
-        self.key, self._register, self._watch = key, register, watch
+        self.key = key
+        self._register = register
+        self._watch = watch
         self.state: LockState | None = None
         """As it was when it was last read or changed here; None before the first time."""
 

@@ -23,7 +23,8 @@ from kvstore.storage.record import Number
 
 NAME_BYTES_MAX = 256
 OWNER_BYTES_MAX = 256
-TTL_S_MIN, TTL_S_MAX = 1.0, 3_600.0
+TTL_S_MIN = 1.0
+TTL_S_MAX = 3_600.0
 """A shorter lease would end in an ordinary pause of a process; a longer one keeps a dead holder's lock too long."""
 WAIT_S_MAX = 600.0
 PERMITS_MAX = 100

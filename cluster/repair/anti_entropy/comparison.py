@@ -75,7 +75,9 @@ class Comparing:
     """Compares this node's replicas with those of its peers."""
 
     def __init__(self, parts: Parts, ledger: Ledger, on_higher_floor: OnHigherFloor) -> None:
-        self._parts, self._ledger, self._on_higher_floor = parts, ledger, on_higher_floor
+        self._parts = parts
+        self._ledger = ledger
+        self._on_higher_floor = on_higher_floor
 
     # -- asking ------------------------------------------------------------------------------------------------
 
@@ -92,7 +94,8 @@ class Comparing:
         found = Found(left_out=set(differing))
         floors = dict(told.floors)
         while differing and not asking.is_vain and len(found.differences) < KEYS_PER_BATCH:
-            some, differing = differing[:PARTITIONS_TOGETHER], differing[PARTITIONS_TOGETHER:]
+            some = differing[:PARTITIONS_TOGETHER]
+            differing = differing[PARTITIONS_TOGETHER:]
             for partition, leaves in (await self._lasting_leaves(asking, some, looks_max)).items():
                 if asking.is_vain or len(found.differences) >= KEYS_PER_BATCH:
                     break
@@ -208,7 +211,8 @@ class Comparing:
                 raise ValueError(f"a partition has {LEAVES} leaves")
         else:
             unpack(request.digests)
-            first, last = request.first, request.first + request.count - 1
+            first = request.first
+            last = request.first + request.count - 1
             partitions = [first // LEAVES]
             if not 1 <= request.count <= RUN_LEAVES or last // LEAVES != partitions[0]:
                 raise ValueError(f"1 to {RUN_LEAVES} leaves of one partition are compared at a time")
@@ -219,7 +223,8 @@ class Comparing:
         self._ledger.asked_s[request.slot] = now_s
         if request.differed is not None:
             self._ledger.compared(request.slot, set(request.differed), now_s)
-        trees, floors = self._parts.trees, self._parts.marks.floors
+        trees = self._parts.trees
+        floors = self._parts.marks.floors
         told = dict(request.floors)
         asked = [partition for partition, _ in request.roots]
         for partition in asked:
@@ -234,7 +239,8 @@ class Comparing:
         return RootsCompared(differing, higher)
 
     def _leaves(self, request: CompareLeaves) -> Reply:
-        mine, theirs = self._parts.trees.leaf_sums(request.partition), unpack(request.sums)
+        mine = self._parts.trees.leaf_sums(request.partition)
+        theirs = unpack(request.sums)
         first = request.partition * LEAVES
         return LeavesCompared([first + place for place in range(LEAVES) if mine[place] != theirs[place]])
 
@@ -259,10 +265,12 @@ class Comparing:
         All that was decided before is on disk when this begins to read. A leaf whose sum is not its rows' is summed
         up anew: it would be compared for ever, and nothing be found in it.
         """
-        trees, commits = self._parts.trees, self._parts.commits
+        trees = self._parts.trees
+        commits = self._parts.commits
         before = [trees.sum_of(leaf) for leaf in range(first, first + count)]
         await commits.wait(commits.ticket)
-        start, behind = trees.places(first)[0], trees.places(first + count - 1)[1]
+        start = trees.places(first)[0]
+        behind = trees.places(first + count - 1)[1]
         found: dict[int, Row] = {}
         async for rows in pages_of(self._parts.engine, start, behind):
             found |= digests_of(rows)

@@ -24,7 +24,8 @@ from kvstore.cluster.runtime.tasks import safely
 
 INTERVAL_S = 5.0
 """Between two comparisons with a peer, unless it is set."""
-SILENT_TURNS, SILENT_S = 2.5, 5.0
+SILENT_TURNS = 2.5
+SILENT_S = 5.0
 """After so many intervals and so long without being asked by a peer of a lower slot, this node asks it."""
 IDLE_TURNS_MAX = 12
 """A peer with which nothing could be brought together, though keys differ, is left alone for up to so many turns.
@@ -40,8 +41,10 @@ class AntiEntropy:
 
     def __init__(self, parts: Parts, interval_s: float, on_higher_floor: OnHigherFloor) -> None:
         """on_higher_floor(partition, floor) is told when another replica's floor is above this node's."""
-        self._parts, self._interval_s = parts, interval_s
-        self._clock, self._random = parts.context.clock, parts.context.random
+        self._parts = parts
+        self._interval_s = interval_s
+        self._clock = parts.context.clock
+        self._random = parts.context.random
         self.ledger = Ledger(parts.topology, parts.slot)
         self.comparing = Comparing(parts, self.ledger, on_higher_floor)
         self._mending = Mending(parts)
@@ -152,7 +155,10 @@ class _Repair:
     """One partition, brought together on all its replicas."""
 
     def __init__(self, parts: Parts, comparing: Comparing, mending: Mending, partition: int) -> None:
-        self._comparing, self._mending, self._partition, self._slot = comparing, mending, partition, parts.slot
+        self._comparing = comparing
+        self._mending = mending
+        self._partition = partition
+        self._slot = parts.slot
         self.tally = Tally()
         self.askings = {slot: Asking(parts.context, slot, parts.slot, self.tally) for slot in parts.others(partition)}
         self._left: set[bytes] = set()

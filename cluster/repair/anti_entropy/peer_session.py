@@ -24,8 +24,12 @@ class Asking:
     """The messages of one comparison with one peer, and with this node's own replica."""
 
     def __init__(self, context: Context, slot: int, own_slot: int, tally: Tally) -> None:
-        self._context, self.slot, self._own_slot, self.tally = context, slot, own_slot, tally
-        self._losses, self._epoch = 0, context.epoch
+        self._context = context
+        self.slot = slot
+        self._own_slot = own_slot
+        self.tally = tally
+        self._losses = 0
+        self._epoch = context.epoch
 
     @property
     def is_vain(self) -> bool:

@@ -85,7 +85,8 @@ class Mending:
 
     async def _clear(self, asking: Asking, stuck: dict[bytes, Record]) -> set[bytes]:
         """Promises stand in the way of these; the keys of which they still do."""
-        clock, topology = self._parts.context.clock, self._parts.topology()
+        clock = self._parts.context.clock
+        topology = self._parts.topology()
         until_s = clock.monotonic_s() + CLEARING_S_MAX
         left = set(stuck)
 
@@ -108,7 +109,9 @@ class _Mended:
     __slots__ = ("_asking", "_difference", "_parts", "end", "key", "record")
 
     def __init__(self, parts: Parts, asking: Asking, difference: Difference) -> None:
-        self._parts, self._asking, self._difference = parts, asking, difference
+        self._parts = parts
+        self._asking = asking
+        self._difference = difference
         self.key = difference.key
         self.record: Record | None = None
         """The newer one, once it is known."""
@@ -117,7 +120,8 @@ class _Mended:
 
     async def run(self) -> None:
         """The second look, and the accept."""
-        asking, difference = self._asking, self._difference
+        asking = self._asking
+        difference = self._difference
         is_newer_here = difference.is_newer_here
         needs_room = difference.here is None or not difference.here.tombstone
         if is_newer_here and not self._parts.context.roster.is_writable(asking.slot, needs_room):
@@ -142,7 +146,8 @@ class _Mended:
                 await self._bring(is_newer_here)
 
     async def _bring(self, is_newer_here: bool) -> None:
-        asking, record = self._asking, self.record
+        asking = self._asking
+        record = self.record
         assert record is not None, "what is newer than something is something"
         ask = asking.there if is_newer_here else asking.here
         older = self._difference.there if is_newer_here else self._difference.here

@@ -63,7 +63,8 @@ class Ledger:
     """One node's."""
 
     def __init__(self, topology: Callable[[], Topology], own_slot: int) -> None:
-        self._topology, self._own_slot = topology, own_slot
+        self._topology = topology
+        self._own_slot = own_slot
         self.totals = Totals()
         self.differing: dict[int, set[int]] = {}
         """By the peer's slot: the partitions that differed when they were last compared; absent before the first."""
@@ -79,7 +80,8 @@ class Ledger:
 
     def compared(self, slot: int, differing: set[int], now_s: float) -> None:
         """All partitions shared with that peer were compared."""
-        self.differing[slot], self.compared_s[slot] = differing, now_s
+        self.differing[slot] = differing
+        self.compared_s[slot] = now_s
 
     def standing(self) -> Standing:
         """How this node's partitions stand."""

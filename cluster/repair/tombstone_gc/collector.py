@@ -52,7 +52,9 @@ class Floors:
         shortest_s = shortest_purge_after_s(clock_offset_max_s)
         if purge_after_s < shortest_s:
             raise ValueError(f"deletions must be at least {shortest_s:g} s old when they are purged")
-        self._parts, self._comparing, self._purge_after_s = parts, comparing, purge_after_s
+        self._parts = parts
+        self._comparing = comparing
+        self._purge_after_s = purge_after_s
         self._passes = 0
         self._purgeable_at_start_s = parts.context.clock.monotonic_s() - max(purge_after_s - clock_offset_max_s, 0.0)
         self.held_back_by: dict[int, str] = {}
@@ -113,7 +115,8 @@ class Floors:
 
         Raises _HeldBack.
         """
-        parts, floor = self._parts, self._floor()
+        parts = self._parts
+        floor = self._floor()
         if floor is None or floor <= parts.marks.floors.get(partition, 0):
             return 0
         places = parts.trees.places_of(partition)
@@ -153,7 +156,8 @@ class Floors:
 
     async def _compare(self, slot: int, partition: int, floor: int) -> None:
         """Compares this replica with another, down to the last key."""
-        parts, name = self._parts, self._name(slot)
+        parts = self._parts
+        name = self._name(slot)
         found = await self._comparing.find(Asking(parts.context, slot, parts.slot, Tally()), [partition])
         if found is None:
             raise _HeldBack(f"{name} can't be compared with")
@@ -175,7 +179,8 @@ class Floors:
 
     async def _ask(self, slots: Iterable[int], request: Request, timeout_s: float) -> dict[int, Answer]:
         """Sends one request to all of them at once; what has not come in time is lost."""
-        asked, transport = list(slots), self._parts.context.transport
+        asked = list(slots)
+        transport = self._parts.context.transport
         answers = await asyncio.gather(*(ask(transport, slot, request, timeout_s) for slot in asked))
         return dict(zip(asked, answers, strict=True))
 
@@ -196,7 +201,9 @@ class FloorMember:
     """
 
     def __init__(self, parts: Parts, oldest: Oldest) -> None:
-        self._parts, self._oldest, self._gates = parts, oldest, parts.replica.gates
+        self._parts = parts
+        self._oldest = oldest
+        self._gates = parts.replica.gates
         self._reclaiming = Reclaiming(parts.engine, parts.commits, parts.tasks)
         self._purging: set[int] = set()
         self.purged = 0
@@ -261,8 +268,10 @@ class FloorMember:
         # What is being kept aside at this moment is known of only once it is on disk.
         await self._parts.commits.wait(self._parts.commits.ticket)
         await self._parts.ballots_durable()
-        partition, floor = gate.partition, gate.floor
-        reason, purgeable = self._why_not_clear(partition, floor), 0
+        partition = gate.partition
+        floor = gate.floor
+        reason = self._why_not_clear(partition, floor)
+        purgeable = 0
         if reason is None and self._parts.holds(partition):
             try:
                 places = self._parts.trees.places_of(partition)
@@ -272,7 +281,8 @@ class FloorMember:
         respond(token, Gated(reason is None, reason or "", purgeable))
 
     def _confirm(self, confirm: Confirm) -> Reply:
-        partition, floor = confirm.partition, confirm.floor
+        partition = confirm.partition
+        floor = confirm.floor
         reason = self._why_not_clear(partition, floor)
         if reason is not None:
             return Gated(False, reason)
@@ -303,7 +313,8 @@ class FloorMember:
         return is_known and partition not in self._purging
 
     async def _purge(self, purge: Purge, respond: Respond, token: int) -> None:
-        partition, floor = purge.partition, purge.floor
+        partition = purge.partition
+        floor = purge.floor
         self._purging.add(partition)
         try:
             rows, _ = await self._parts.replica.partitions.purge(partition, floor, unix_ms_of(floor))

@@ -190,7 +190,8 @@ def file_prefix_delete(prefix: bytes, after: bytes | None) -> bytes:
 def _operation_text(step: WriteRequest | ReadRequest | KvstoreError, level: str) -> str:
     if isinstance(step, KvstoreError):
         return f"{_ERROR_NAMES.get(type(step), 'BadRequest')}({step.detail!a})"
-    delivery, fence = f"level=<Level.{level.upper()}: '{level}'>, needed=1, timeout_s=0.0", _fence_text(step.fence)
+    delivery = f"level=<Level.{level.upper()}: '{level}'>, needed=1, timeout_s=0.0"
+    fence = _fence_text(step.fence)
     if isinstance(step, ReadRequest):
         return f"ReadRequest(key={step.key!a}, {delivery}, fence={fence}, at_least=0)"
     return (

@@ -55,7 +55,9 @@ class Attempts:
     """The attempts of one request."""
 
     def __init__(self, pool: NodePool, request: Request, timeout_s: float) -> None:
-        self._pool, self._request, self._timeout_s = pool, request, timeout_s
+        self._pool = pool
+        self._request = request
+        self._timeout_s = timeout_s
         self._now_s = pool.loop.time
         self._policy = policy = RetryPolicy(pool, request, timeout_s)
         self.end_s = policy.end_s
@@ -99,14 +101,18 @@ class Attempts:
         Return None if _run() has to go on: with another attempt, or with this one because it is slow. For a lock, this
         attempt does not wait, so it can go to the lock's primary and share a request with other calls.
         """
-        request, pool, policy = self._request, self._pool, self._policy
+        request = self._request
+        pool = self._pool
+        policy = self._policy
         if request.only is not None or self._timeout_s < QUICK_TIMEOUT_S_MIN:
             return None
-        route, end_s = self._route, policy.end_of_attempt_s()
+        route = self._route
+        end_s = policy.end_of_attempt_s()
         if request.wait_s > 0:
             if pool.is_contended(request.path):
                 return None
-            route, end_s = pool.route_of(request, may_wait=False), self._now_s() + self._timeout_s - LEFT_S_MIN
+            route = pool.route_of(request, may_wait=False)
+            end_s = self._now_s() + self._timeout_s - LEFT_S_MIN
         endpoint = pool.first(route)
         if not self._may_pipeline(endpoint) or endpoint in pool.stopping or policy.patience_s() < QUICK_TIMEOUT_S_MIN:
             return None
@@ -153,7 +159,8 @@ class Attempts:
         return bool(wants_id) and self._pool.ids.needs_time(endpoint)
 
     async def _run(self) -> NodeAnswer:
-        request, policy = self._request, self._policy
+        request = self._request
+        policy = self._policy
         while True:
             now_s = self._now_s()
             endpoints = self._pool.in_order(self._route) if request.only is None else [request.only]
@@ -214,9 +221,12 @@ class Attempts:
 
         `silence` is resolved when a wait for a lock should start at another node too.
         """
-        request, policy, began_s = self._request, self._policy, self._now_s()
+        request = self._request
+        policy = self._policy
+        began_s = self._now_s()
         token = self._new_token() if self._begun is None else self._begun.call.headers.get(NEW_TOKEN, "")
-        tokens, has_not_waited = self._tokens, self._begun is not None and request.wait_s > 0
+        tokens = self._tokens
+        has_not_waited = self._begun is not None and request.wait_s > 0
         if not policy.was_lost and self._begun is None:
             is_plain = request.is_key_optional and began_s < self._pool.plain_until_s.get(self._kind(endpoint), 0.0)
             policy.key = None if is_plain else request.idempotency_key
@@ -296,7 +306,9 @@ class Attempts:
         self, endpoint: str, token: str, silence: asyncio.Future[NodeAnswer | None] | None
     ) -> NodeAnswer:
         """Send one attempt. If there are other nodes, a write stops waiting once its node fails a probe."""
-        request, life, end_s = self._request, self._pool.life, self._policy.end_of_attempt_s()
+        request = self._request
+        life = self._pool.life
+        end_s = self._policy.end_of_attempt_s()
         if request.is_read or len(self._pool.endpoints) == 1:
             if self._begun is None and self._needs_clock(endpoint):
                 await life.probe(endpoint, (end_s - self._now_s()) * CLOCK_PROBE_SHARE)
@@ -313,7 +325,8 @@ class Attempts:
 
     async def _send(self, endpoint: str, token: str, end_s: float) -> NodeAnswer:
         """Send one attempt, or go on with the one that _try_quickly() began."""
-        exchange, self._begun = self._begun, None
+        exchange = self._begun
+        self._begun = None
         if exchange is None and end_s <= self._now_s():
             raise NoNodeReachable("no time was left to ask it")
         call = self._call(endpoint, token, end_s) if exchange is None else exchange.call
@@ -331,7 +344,8 @@ class Attempts:
         return answer
 
     def _may_pipeline(self, endpoint: str) -> bool:
-        request, connections = self._request, self._pool.connections
+        request = self._request
+        connections = self._pool.connections
         is_known = self._pool.ids.is_current_node(endpoint) and endpoint in connections.addresses
         if not (is_known and request.path.startswith(_SHORT_REQUESTS) and connections.takes_token(endpoint)):
             return False
@@ -357,7 +371,9 @@ class Attempts:
 
     def _call(self, endpoint: str, token: str, end_s: float) -> Call:
         """Choose the idempotency key of one attempt, and build its HTTP request."""
-        request, pool, policy = self._request, self._pool, self._policy
+        request = self._request
+        pool = self._pool
+        policy = self._policy
         if policy.key and self._may_have_id and not policy.was_lost:
             self._id = self._id or pool.ids.issue(endpoint, is_on_loop=self._is_on_loop)
             policy.key = policy.key if self._id is None else self._id.key

@@ -34,7 +34,9 @@ class BlockingConnection:
     """A socket on which one thread at a time sends a request and waits for the response."""
 
     def __init__(self, endpoint: str, connected: socket.socket) -> None:
-        self.endpoint, self.socket, self.host = endpoint, connected, urlsplit(endpoint).netloc
+        self.endpoint = endpoint
+        self.socket = connected
+        self.host = urlsplit(endpoint).netloc
         self.used_s = time.monotonic()
         self.poll = select.poll()
         self.poll.register(connected, select.POLLIN)
@@ -48,7 +50,9 @@ class BlockingPool:
     """Keeps at most one idle connection for each endpoint. A connection in use is owned by its exchange."""
 
     def __init__(self, general: Connections, pipeline: Pipeline) -> None:
-        self._addresses, self.credentials, self.pipeline = general.addresses, general.credentials, pipeline
+        self._addresses = general.addresses
+        self.credentials = general.credentials
+        self.pipeline = pipeline
         self._idle: dict[str, BlockingConnection] = {}
         self._not_before_s: dict[str, float] = {}
         self._is_closed = False
@@ -107,7 +111,10 @@ class BlockingExchange:
     """One request that starts on the calling thread. On the event loop it behaves like pipeline.Exchange."""
 
     def __init__(self, pool: BlockingPool, connection: BlockingConnection, call: Call) -> None:
-        self._pool, self.connection, self.endpoint, self.call = pool, connection, connection.endpoint, call
+        self._pool = pool
+        self.connection = connection
+        self.endpoint = connection.endpoint
+        self.call = call
         self._parser = ResponseParser()
         self._unsent = b""
         self._outcome: Result = Pending.SLOW
@@ -119,7 +126,8 @@ class BlockingExchange:
         connection = self.connection
         self._unsent = request_bytes(self.call, connection.host, self._pool.credentials.headers())
         connection.used_s = time.monotonic()
-        end_s, left_s = connection.used_s + SLOW_S, SLOW_S
+        end_s = connection.used_s + SLOW_S
+        left_s = SLOW_S
         self._write()
         while self._outcome is Pending.SLOW and not self._unsent and left_s > 0 and connection.poll.poll(left_s * 1000):
             self._read()

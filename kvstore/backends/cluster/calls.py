@@ -14,7 +14,8 @@ from kvstore.backends.cluster.connections import current_trace
 from kvstore.backends.cluster.node_request import Request
 from kvstore.backends.cluster.retry_policy import RetryPolicy
 
-MARGIN_SHARE, MARGIN_S_MAX = 0.1, 0.5
+MARGIN_SHARE = 0.1
+MARGIN_S_MAX = 0.5
 """A node's timeout is shorter than the client's by this margin, so that its response still arrives in time."""
 NODE_TIMEOUT_S_MAX = 60.0
 """The longest timeout that a node accepts."""
@@ -24,7 +25,9 @@ WAITED_S_MIN = 0.05
 
 def build_call(request: Request, policy: RetryPolicy, timeout_s: float, now_s: float, end_s: float) -> Call:
     """Return the HTTP request for an attempt that ends at `end_s`. `timeout_s` is that of the whole request."""
-    query, headers, left_s = dict(request.query), {**request.headers, **current_trace()}, end_s - now_s
+    query = dict(request.query)
+    headers = {**request.headers, **current_trace()}
+    left_s = end_s - now_s
     if key := policy.key:
         query["idempotency"] = _kind_of_key(key)
         headers["Idempotency-Key"] = key

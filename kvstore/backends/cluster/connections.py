@@ -45,7 +45,8 @@ if TYPE_CHECKING:
     from kvstore.backends.cluster.aiohttp_session import AiohttpSession
     from kvstore.backends.cluster.pipeline import Pipeline
 
-CONNECT_TIMEOUT_S, CONNECT_TIMEOUT_AMONG_S = 1.0, 0.6
+CONNECT_TIMEOUT_S = 1.0
+CONNECT_TIMEOUT_AMONG_S = 0.6
 """A node of a healthy network accepts within milliseconds; where there are others, the next is soon a better bet."""
 LAST_WORD_S = 0.1
 """For the event loop to read what has come already."""
@@ -251,7 +252,8 @@ def close_in_forked_child(made: socket.socket) -> None:
 
 def not_connected(error: BaseException, endpoint: str) -> NoNodeReachable:
     """Return the error that explains why a connection failed, and what may be wrong with the address."""
-    url, number = urlsplit(endpoint), getattr(error, "errno", None)
+    url = urlsplit(endpoint)
+    number = getattr(error, "errno", None)
     if isinstance(error, ssl.SSLError):
         return NoNodeReachable(handshake_fault(error) + hints(endpoint), is_lasting=True)
     if isinstance(error, TimeoutError):

@@ -49,7 +49,8 @@ class SignsOfLife:
 
     def __init__(self, ask: Ask) -> None:
         self._nodes: defaultdict[str, _Node] = defaultdict(_Node)
-        self._ask, self._now_s = ask, asyncio.get_running_loop().time
+        self._ask = ask
+        self._now_s = asyncio.get_running_loop().time
         self._is_closed = False
 
     async def close(self) -> None:
@@ -63,7 +64,8 @@ class SignsOfLife:
     def heard(self, endpoint: str) -> None:
         """It has answered."""
         node = self._nodes[endpoint]
-        node.heard_s, node.patience_s = self._now_s(), SILENT_S
+        node.heard_s = self._now_s()
+        node.patience_s = SILENT_S
 
     def was_just_heard(self, endpoint: str) -> bool:
         """Return True if the node has answered so recently that it need not be probed."""
@@ -74,7 +76,8 @@ class SignsOfLife:
 
         Raises RuntimeError once the client is closed.
         """
-        node, now_s = self._nodes[endpoint], asyncio.get_running_loop().time
+        node = self._nodes[endpoint]
+        now_s = asyncio.get_running_loop().time
         if now_s() - node.heard_s < QUIET_S:
             return None
         looking = self._shared_probe(endpoint)
@@ -107,7 +110,8 @@ class SignsOfLife:
 
         on_doubt: called as soon as that may be so; the body then goes on for as long as there is hope.
         """
-        loop, watching = asyncio.get_running_loop(), list[asyncio.Task[None]]()
+        loop = asyncio.get_running_loop()
+        watching = list[asyncio.Task[None]]()
         async with asyncio.timeout(None) as patience:
             watch = partial(self._watch, endpoint, patience, on_doubt)
             timer = loop.call_later(QUIET_S, lambda: watching.append(loop.create_task(watch())))
@@ -119,7 +123,8 @@ class SignsOfLife:
                     task.cancel()
 
     async def _watch(self, endpoint: str, patience: asyncio.Timeout, on_doubt: Callable[[], None] | None) -> None:
-        loop, node = asyncio.get_running_loop(), self._nodes[endpoint]
+        loop = asyncio.get_running_loop()
+        node = self._nodes[endpoint]
         while not self._is_closed:
             is_there = await self.why_silent(endpoint, on_doubt) is None
             if not is_there and (on_doubt is None or loop.time() - node.heard_s > GIVEN_UP_S):

@@ -39,7 +39,8 @@ class HttpLocks:
     """The lock requests of one client. Use it on one event loop."""
 
     def __init__(self, nodes: Nodes, *, idempotent: bool) -> None:
-        self._nodes, self._idempotent = nodes, idempotent
+        self._nodes = nodes
+        self._idempotent = idempotent
         self._orphans: dict[tuple[str, str], float] = {}
         """Maps a lock name and an orphaned token to the time at which its lease would expire anyway."""
         self._unanswered: set[str] = set()
@@ -77,7 +78,9 @@ class HttpLocks:
         if self._idempotent:
             give_back = partial(self._try_release, name)
             request = replace(request, may_repeat=True, give_back=give_back, unknown_if=None if wait_s else LockHeld)
-        end_s, left_s, has_warned = now_s() + wait_s, wait_s, False
+        end_s = now_s() + wait_s
+        left_s = wait_s
+        has_warned = False
         while True:
             try:
                 return await self._ask(name, ttl_s, replace(request, wait_s=min(left_s, WAIT_S_MAX)), timeout_s)
@@ -104,7 +107,8 @@ class HttpLocks:
     async def _ask(self, name: str, ttl_s: float, request: Request, timeout_s: float) -> Lease:
         """Send one acquire request with its retries, and release every grant but the one that is returned."""
         request = replace(request, lock_tokens={})
-        tokens, known = request.lock_tokens, {"name": name, "ttl": ttl_s}
+        tokens = request.lock_tokens
+        known = {"name": name, "ttl": ttl_s}
         assert tokens is not None
         try:
             answer = await self._nodes.ask(request, timeout_s)

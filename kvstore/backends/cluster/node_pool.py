@@ -50,7 +50,8 @@ class NodePool:
     ) -> None:
         self.connections = Connections(endpoints, credentials)
         self.endpoints = self.connections.endpoints
-        self.is_patient, self.random = is_patient, source or random.Random()
+        self.is_patient = is_patient
+        self.random = source or random.Random()
         self._routing = routing and len(self.endpoints) > 1
         self._router: Router | None = None
         self._preferred = 0

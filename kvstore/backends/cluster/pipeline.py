@@ -68,7 +68,9 @@ class Exchange:
     __slots__ = ("call", "connection", "endpoint", "result")
 
     def __init__(self, endpoint: str, call: Call, result: asyncio.Future[Result]) -> None:
-        self.endpoint, self.call, self.result = endpoint, call, result
+        self.endpoint = endpoint
+        self.call = call
+        self.result = result
         self.connection: _Connection | None = None
         """Set once the request has been written."""
 
@@ -88,7 +90,8 @@ class Pipeline:
     """The plain connections of one client. Use it on one event loop."""
 
     def __init__(self, general: Connections, on_response: OnResponse) -> None:
-        self._addresses, self._credentials = general.addresses, general.credentials
+        self._addresses = general.addresses
+        self._credentials = general.credentials
         self.on_response = on_response
         self.loop = asyncio.get_running_loop()
         self.read_buffer = memoryview(bytearray(READ_BYTES))
@@ -182,7 +185,8 @@ class Pipeline:
         return is_plain and shared_calls.may_share(call.method, call.target)
 
     def _flush(self) -> None:
-        queued, self._queued = self._queued, defaultdict(list)
+        queued = self._queued
+        self._queued = defaultdict(list)
         self._was_shared = sum(map(len, queued.values())) > 1
         for endpoint, exchanges in queued.items():
             for first in range(0, len(exchanges), SHARED_MAX):
@@ -288,11 +292,13 @@ class Pipeline:
     def _sweep_in(self, delay_s: float) -> None:
         if self._sweep_timer is not None:
             self._sweep_timer.cancel()
-        self._sweep_timer, self._is_sweep_soon = self.loop.call_later(delay_s, self._sweep), delay_s <= SLOW_S
+        self._sweep_timer = self.loop.call_later(delay_s, self._sweep)
+        self._is_sweep_soon = delay_s <= SLOW_S
 
     def _sweep(self) -> None:
         """Wake the callers of slow requests, and close connections that have been idle for too long."""
-        now_s, self._is_sweep_soon = self.loop.time(), False
+        now_s = self.loop.time()
+        self._is_sweep_soon = False
         unwatched = [connection for connection in self._busy if not connection.is_slow]
         for connection in unwatched:
             if now_s - connection.used_s >= SLOW_S:
@@ -309,7 +315,8 @@ class Pipeline:
 
 async def _addresses_of(endpoint: str) -> list[Any]:
     """Return what getaddrinfo does for the endpoint. An IP address needs no lookup, and thus no thread."""
-    host, port = urlsplit(endpoint).hostname or "", connections.port_of(endpoint)
+    host = urlsplit(endpoint).hostname or ""
+    port = connections.port_of(endpoint)
     with suppress(ValueError):
         family = socket.AF_INET if ip_address(host).version == 4 else socket.AF_INET6
         return [(family, socket.SOCK_STREAM, socket.IPPROTO_TCP, "", (host, port))]
@@ -337,7 +344,9 @@ class _Connection(asyncio.BufferedProtocol):
     _transport: asyncio.Transport
 
     def __init__(self, pipeline: Pipeline, endpoint: str, made: socket.socket) -> None:
-        self._pipeline, self.endpoint, self._number = pipeline, endpoint, made.fileno()
+        self._pipeline = pipeline
+        self.endpoint = endpoint
+        self._number = made.fileno()
         self._host = urlsplit(endpoint).netloc
         self._exchanges: list[Exchange] = []
         self._parser = ResponseParser()
@@ -370,7 +379,9 @@ class _Connection(asyncio.BufferedProtocol):
         if len(exchanges) > 1:
             call = Call("POST", CALLS, _JSON, _encode([exchange.call for exchange in exchanges]))
         self._exchanges, self._parser, self._partial_line = exchanges, ResponseParser(), b""
-        self.used_s, self.is_slow, self._is_new = self._pipeline.loop.time(), False, False
+        self.used_s = self._pipeline.loop.time()
+        self.is_slow = False
+        self._is_new = False
         for exchange in exchanges:
             exchange.connection = self
         self._transport.write(request_bytes(call, self._host, credentials))
@@ -390,7 +401,8 @@ class _Connection(asyncio.BufferedProtocol):
 
     def close(self, reason: str) -> None:
         """Close the connection. The calls without a response may or may not have been applied."""
-        exchanges, self._exchanges = self._exchanges, []
+        exchanges = self._exchanges
+        self._exchanges = []
         self._pipeline.released(self, is_reusable=False)
         self._transport.abort()
         for exchange in exchanges:
@@ -420,7 +432,8 @@ class _Connection(asyncio.BufferedProtocol):
 
     def _receive(self, data: bytes) -> None:
         """Parse the response, and resolve the calls whose results are complete."""
-        parser, exchanges = self._parser, self._exchanges
+        parser = self._parser
+        exchanges = self._exchanges
         if not exchanges:
             self.close("the node sent data without a request")
             return
@@ -446,8 +459,11 @@ class _Connection(asyncio.BufferedProtocol):
                 exchange.resolve(NodeAnswer(response.status, headers, response.body, self.endpoint))
 
     def _complete(self) -> None:
-        pipeline, parser, exchanges = self._pipeline, self._parser, self._exchanges
-        now_s, is_shared = pipeline.loop.time(), len(exchanges) > 1
+        pipeline = self._pipeline
+        parser = self._parser
+        exchanges = self._exchanges
+        now_s = pipeline.loop.time()
+        is_shared = len(exchanges) > 1
         if is_shared and parser.status == 200:
             for exchange in exchanges:
                 if not exchange.result.done():
@@ -459,7 +475,8 @@ class _Connection(asyncio.BufferedProtocol):
             _resolve_all(exchanges, NodeAnswer(parser.status, parser.headers, b"".join(parser.body), self.endpoint))
         if self._is_reported and not (is_shared and "Transfer-Encoding" in parser.headers):
             pipeline.on_response(self.endpoint, parser.headers, now_s - self.used_s)
-        self._exchanges, self.used_s = [], now_s
+        self._exchanges = []
+        self.used_s = now_s
         if parser.is_reusable and not (pipeline.is_closed or self._transport.get_write_buffer_size()):
             pipeline.released(self, is_reusable=True)
         else:  # A response may arrive before a large request has been written completely.

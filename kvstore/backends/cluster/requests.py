@@ -56,7 +56,9 @@ def request_of(step: Step, terms: Terms, *, may_repeat: bool = False) -> Request
     """What reads or writes one key."""
     method, before = _ROUTES[type(step)]
     path = before + (step.key if _NEEDS_NO_QUOTING(step.key) else quote(step.key, safe="/"))
-    query, headers, body = query_of(terms), _conditions(step), b""
+    query = query_of(terms)
+    headers = _conditions(step)
+    body = b""
     if isinstance(step, Get):
         return Request(method, path, query, headers)
     for name, value in _particulars(step).items():

@@ -40,7 +40,8 @@ class ResponseParser:
 
     def feed(self, data: bytes) -> None:
         """Consume bytes from the connection. Raises ValueError if they are not an HTTP response."""
-        data, self._buffer = self._buffer + data, b""
+        data = self._buffer + data
+        self._buffer = b""
         while not self.status:
             head, separator, rest = data.partition(b"\r\n\r\n")
             if not separator:
@@ -66,7 +67,8 @@ class ResponseParser:
         if (status := int(first[9:12])) < 200:
             return
         headers = parse_headers(f"{lines}\r\n") if lines else self.headers
-        self.status, self.headers = status, headers
+        self.status = status
+        self.headers = headers
         self.is_reusable = first[7] == "1" and "close" not in headers.get("Connection", "").lower()
         if status in (204, 304):
             return
@@ -75,7 +77,8 @@ class ResponseParser:
         elif "Content-Length" in headers:
             self._left = _size(headers["Content-Length"], 10)
         else:
-            self._left, self.is_reusable = _UNTIL_CLOSED, False
+            self._left = _UNTIL_CLOSED
+            self.is_reusable = False
 
     def _take(self, data: bytes) -> bytes:
         """Move the expected bytes into the body, and return the rest."""
@@ -96,7 +99,8 @@ class ResponseParser:
             if size == 0:
                 self.is_complete = True
                 return rest
-            self._left, data = size, rest
+            self._left = size
+            data = rest
         return b""
 
     def _keep(self, data: bytes) -> None:

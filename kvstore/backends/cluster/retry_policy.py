@@ -35,7 +35,8 @@ from kvstore.errors import (
     VersionLost,
 )
 
-FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.05, 1.0
+FIRST_PAUSE_S = 0.05
+LONGEST_PAUSE_S = 1.0
 """The pauses before a node that failed is tried again. A cluster routes around a lost node in about a second."""
 DOUBLINGS_MAX = 16
 """The pause is at its longest well before this many failures. Without a limit, the power would overflow a float."""
@@ -57,7 +58,9 @@ class RetryPolicy:
     """The deadline and the failures of one request."""
 
     def __init__(self, pool: NodePool, request: Request, timeout_s: float) -> None:
-        self._pool, self._request, self._timeout_s = pool, request, timeout_s
+        self._pool = pool
+        self._request = request
+        self._timeout_s = timeout_s
         self._now_s = pool.loop.time
         self.began_s = self.trouble_since_s = self._now_s()
         self.end_s = self.began_s + request.wait_s + timeout_s
@@ -100,9 +103,11 @@ class RetryPolicy:
         request = self._request
         may_go_on = isinstance(error, Unavailable | NoNodeReachable | ReadFailed) and not isinstance(error, VersionLost)
         if isinstance(error, OutcomeUnknown):
-            self.was_lost, may_go_on = True, request.may_repeat or self.key is not None
+            self.was_lost = True
+            may_go_on = request.may_repeat or self.key is not None
         if _may_mistake_retry(request, error):  # Another node may recognise the request.
-            self.error, self.not_before_s[endpoint] = error, math.inf
+            self.error = error
+            self.not_before_s[endpoint] = math.inf
             return
         if self._is_in_doubt:
             is_final = is_replay or error.fields.get("interrupted") or error.code == "idempotency-key-reused"

@@ -1,4 +1,5 @@
-"""A request within a session says what it must not fall behind, and its answer is noted. See kvstore/api/sessions.py."""
+"""A request within a session says what it must not fall behind, and its answer is noted. See
+kvstore/api/sessions.py."""
 
 from __future__ import annotations
 

@@ -56,9 +56,12 @@ class HttpStore:
 
         is_patient: see Nodes. Raises what they do.
         """
-        self._endpoints, self._credentials = parse_endpoints(endpoints, credentials.scheme), credentials
+        self._endpoints = parse_endpoints(endpoints, credentials.scheme)
+        self._credentials = credentials
         self._nodes = Nodes(self._endpoints, credentials, routing=routing, is_patient=is_patient, source=source)
-        self.timeout_s, self._routing, self._may_repeat = timeout_s, routing, may_repeat
+        self.timeout_s = timeout_s
+        self._routing = routing
+        self._may_repeat = may_repeat
         self._idempotent = idempotent and not may_repeat
         self._turns: WeakKeyDictionary[object, tuple[str, int]] = WeakKeyDictionary()
         """By caller: the key at which another wrote before him, and what he was told for his next try there."""
@@ -126,7 +129,8 @@ class HttpStore:
     async def txn(self, compare: Sequence[values.Compare], steps: Sequence[values.Step], terms: Terms) -> list[Any]:
         """All or nothing."""
         request = transaction_of(compare, steps, terms)
-        only_reads, keys = request.may_repeat, [one.key for one in compare] + [step.key for step in steps]
+        only_reads = request.may_repeat
+        keys = [one.key for one in compare] + [step.key for step in steps]
         request = keyed(request, terms, by_itself=self._idempotent and not only_reads)
         try:
             return await self._about(keys, request, terms, partial(_results_of_txn, steps))

@@ -32,15 +32,19 @@ async def changes(
 ) -> AsyncGenerator[News]:
     """See Store.changes. Once it has begun, it retries for ever and reports each failed attempt."""
     query = {"prefix": prefix, "values": str(with_values).lower(), "timeout": BEGIN_TIMEOUT}
-    reader, now_s = _Reader(after or ""), asyncio.get_running_loop().time
-    has_begun, deadline_s, pause_s = False, now_s() + timeout_s, FIRST_PAUSE_S
+    reader = _Reader(after or "")
+    now_s = asyncio.get_running_loop().time
+    has_begun = False
+    deadline_s = now_s() + timeout_s
+    pause_s = FIRST_PAUSE_S
     while True:
         errors: dict[str, KvstoreError] = {}
         for endpoint in list(nodes.in_order(None)):
             try:
                 async with aclosing(_stream(nodes, endpoint, query, reader)) as stream:
                     async for news in stream:
-                        has_begun, pause_s = True, FIRST_PAUSE_S
+                        has_begun = True
+                        pause_s = FIRST_PAUSE_S
                         yield news
             except NotAllowed:
                 raise
@@ -63,7 +67,8 @@ async def changes(
 async def _stream(nodes: Nodes, endpoint: str, query: dict[str, str], reader: _Reader) -> AsyncGenerator[News]:
     """What one node tells, until it raises KvstoreError."""
     headers = {"Accept": EVENT_STREAM} | ({"Last-Event-ID": quote(reader.id)} if reader.id else {})
-    target, pending = f"{WATCH}?{urlencode(query, quote_via=quote)}", bytearray()
+    target = f"{WATCH}?{urlencode(query, quote_via=quote)}"
+    pending = bytearray()
     try:
         async with nodes.stream(endpoint, target, headers, SILENCE_S) as response:
             if response.status >= 400:
@@ -92,7 +97,9 @@ class _Reader:
 
     def read(self, blocks: bytes) -> News:
         """Whole ones. Raises ValueError or KeyError."""
-        events, last_id, is_reset = [], self.id, False
+        events = []
+        last_id = self.id
+        is_reset = False
         for block in blocks.split(b"\n\n"):
             fields = dict(line.partition(b": ")[::2] for line in block.split(b"\n"))
             last_id = fields.get(b"id", b"").decode() or last_id

@@ -56,7 +56,8 @@ def engine_at(texts: Sequence[str], credentials: Credentials) -> tuple[Callable[
         credentials.context()
     login = next((url for url in urls if url.username), urls[0])
     members = tuple((url.hostname or "", url.port) for url in urls)
-    user, password = unquote(login.username or ""), unquote(login.password or "")
+    user = unquote(login.username or "")
+    password = unquote(login.password or "")
     return entry.load(), Address(entry.name, members, transport == "https", credentials, user, password)
 
 

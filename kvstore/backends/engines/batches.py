@@ -35,8 +35,11 @@ class Batch:
         idempotency_key: str | None,
         idempotent: bool,
     ) -> None:
-        self._call, self._leases, self._level = call, leases, level
-        self._key, self._idempotent = idempotency_key, idempotent
+        self._call = call
+        self._leases = leases
+        self._level = level
+        self._key = idempotency_key
+        self._idempotent = idempotent
         self._steps = {place: step for place, step in enumerate(steps) if isinstance(step, Planned)}
         self._results: Results = [None if isinstance(step, Planned) else step for step in steps]
         self._failures: list[KvstoreError] = []
@@ -60,13 +63,19 @@ class Batch:
         return [*turns.values()]
 
     def _parts(self, places: list[int]) -> Iterator[Part]:
-        engine, begin, writes, size = self._call.engine, 0, OWN_WRITES, 0
+        engine = self._call.engine
+        begin = 0
+        writes = OWN_WRITES
+        size = 0
         for end, place in enumerate(places):
             more, larger = _cost(self._steps[place])
             if end > begin and (writes + more > engine.writes_max or size + larger > engine.bytes_max):
                 yield tuple(places[begin:end])
-                begin, writes, size = end, OWN_WRITES, 0
-            writes, size = writes + more, size + larger
+                begin = end
+                writes = OWN_WRITES
+                size = 0
+            writes = writes + more
+            size = size + larger
         yield tuple(places[begin:])
 
     async def _carry_out(self, part: Part) -> None:

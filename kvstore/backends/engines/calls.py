@@ -32,7 +32,8 @@ PATIENCE_S = 1.0
 """With a silent member, before another is asked. It grows with each silence, for all may be slow."""
 SLOW_BYTES_PER_S = 1 << 20
 """A large commit is given that much longer."""
-PAUSE_S_MIN, PAUSE_S_MAX = 0.004, 0.1
+PAUSE_S_MIN = 0.004
+PAUSE_S_MAX = 0.1
 LAST_SHARE = 0.15
 """Of a call's time. Who loses to others so late gives up: another try could only end unknown."""
 AT_ONCE = 16
@@ -62,7 +63,8 @@ class Call:
     def begin(self) -> None:
         """Its time runs from now."""
         self._end_s = time.monotonic() + self.timeout_s
-        self._patience_s, self._pause_s = min(PATIENCE_S, self.timeout_s / 2), PAUSE_S_MIN
+        self._patience_s = min(PATIENCE_S, self.timeout_s / 2)
+        self._pause_s = PAUSE_S_MIN
 
     @property
     def left_s(self) -> float:
@@ -175,7 +177,8 @@ def contended() -> Overloaded:
 
 async def each(work: Callable[[Any], Awaitable[T]], things: Iterable[Any]) -> dict[Any, T]:
     """The result for each thing, AT_ONCE at a time. Raises the first error, and ends the rest."""
-    left, results = list(things), {}
+    left = list(things)
+    results = {}
     if len(left) < 2:
         return {thing: await work(thing) for thing in left}
 

@@ -58,10 +58,12 @@ class Etcd:
     bytes_max = 1 << 20
 
     def __init__(self, address: Address) -> None:
-        self._address, scheme = address, "https" if address.has_tls else "http"
+        self._address = address
+        scheme = "https" if address.has_tls else "http"
         self._members = [f"{scheme}://{addresses.Address(host, port or PORT)}" for host, port in address.members]
         """The first is asked."""
-        self._is_chosen, self._choosing = False, asyncio.Lock()
+        self._is_chosen = False
+        self._choosing = asyncio.Lock()
         self._token: str | None = None
         self.replicas = self.clock_offset_ms = self._revision = 0
         self._widths: dict[bytes, tuple[int, int]] = {}
@@ -95,7 +97,8 @@ class Etcd:
     async def read(self, keys: Sequence[bytes], *, is_strong: bool = True, at: int = 0) -> Found:
         """In as many transactions as it takes, the later ones at the revision of the first."""
         cells: list[Cell] = []
-        begin, step = 0, self.writes_max
+        begin = 0
+        step = self.writes_max
         while some := keys[begin : begin + step]:
             how = {"serializable": not is_strong, "revision": at}
             ranges = [{"request_range": {"key": key, **how}} for key in some]
@@ -108,14 +111,16 @@ class Etcd:
                     raise
                 continue
             cells += [cell_of(kv) for one in answer["responses"] for kv in one["response_range"].get("kvs", ())]
-            at, begin = at or revision_of(answer), begin + len(some)
+            at = at or revision_of(answer)
+            begin = begin + len(some)
         return Found(cells, at)
 
     async def _read_one_by_one(self, keys: Sequence[bytes], is_strong: bool, at: int) -> Found:
         cells: list[Cell] = []
         for key in keys:
             found = await self.scan(key, key + b"\0", 1, is_strong=is_strong, at=at)
-            cells, at = cells + found.cells, found.revision
+            cells = cells + found.cells
+            at = found.revision
         return Found(cells, at)
 
     async def scan(
@@ -131,16 +136,20 @@ class Etcd:
         stop = min(end, shared[:-1] + bytes([shared[-1] + 1])) if shared else end
         how = {"serializable": not is_strong, "revision": at, "keys_only": not with_values}
         answer = await self._range({"key": first, "range_end": stop, **how}, limit, is_strong)
-        cells, revision = [*map(cell_of, answer.get("kvs", ()))], at or revision_of(answer)
+        cells = [*map(cell_of, answer.get("kvs", ()))]
+        revision = at or revision_of(answer)
         if answer.get("more"):
-            following, stride = cells[-1].key + b"\0", 1
+            following = cells[-1].key + b"\0"
+            stride = 1
             if int(answer["count"]) > WALK_KEYS_MAX:
                 common = os.path.commonprefix([cells[0].key, following])  # noqa: RUF071 - byte by byte is meant
                 depth = max(depth + 1, (depth + len(common)) // 2)
         elif stop == end:
             return Found(cells, revision)
         else:
-            following, depth, stride = stop, max(0, depth - stride), 1 if cells else 2 * stride
+            following = stop
+            depth = max(0, depth - stride)
+            stride = 1 if cells else 2 * stride
         self._widths[following] = depth, stride
         if cells:  # a page that is full here goes on behind its last key
             self._widths[cells[-1].key + b"\0"] = depth, stride
@@ -179,7 +188,9 @@ class Etcd:
 
     async def changes(self, first: bytes, end: bytes, after: int) -> AsyncGenerator[list[Change]]:
         """Begins a revision early: a watch from the very revision of a compaction misses its deletions unnoticed."""
-        span, member, token = {"key": first, "range_end": end}, self._members[0], self._token
+        span = {"key": first, "range_end": end}
+        member = self._members[0]
+        token = self._token
         request = {"create_request": {**span, "start_revision": after, "prev_kv": True, "fragment": True}}
         try:
             async with self._asking(member), AsyncExitStack() as stack:
@@ -235,7 +246,8 @@ class Etcd:
     # -- members ---------------------------------------------------------------------------------------------------
 
     async def _call(self, path: str, request: object, *, needs_leader: bool = True) -> Any:
-        member, sent_ms = self._members[0], wall_ms()
+        member = self._members[0]
+        sent_ms = wall_ms()
         try:
             async with self._asking(member), self._post(member, path, request, needs_leader) as answer:
                 date = answer.headers.get("Date", "")
@@ -284,14 +296,16 @@ class Etcd:
 
     def _turn_from(self, member: str) -> None:
         if self._members[0] == member:
-            self._members, self._is_chosen = [*self._members[1:], member], False
+            self._members = [*self._members[1:], member]
+            self._is_chosen = False
 
     async def _choose(self) -> None:
         async def greeted(place: int, member: str) -> tuple[str, errors.KvstoreError | None]:
             await asyncio.sleep(place * HEAD_START_S)
             return member, await self._fault_of(member)
 
-        greetings, faults = [asyncio.ensure_future(greeted(*one)) for one in enumerate(self._members)], {}
+        greetings = [asyncio.ensure_future(greeted(*one)) for one in enumerate(self._members)]
+        faults = {}
         try:
             for greeting in asyncio.as_completed(greetings):
                 member, fault = await greeting
@@ -331,7 +345,8 @@ class Etcd:
     def _login(self) -> tuple[str, str]:
         user, _, password = os.environ.get("ETCDCTL_USER", "").partition(":")
         if self._address.user:
-            user, password = self._address.user, self._address.password
+            user = self._address.user
+            password = self._address.password
         return user, password or os.environ.get("ETCDCTL_PASSWORD", "")
 
     async def _log_in(self) -> str:

@@ -113,7 +113,8 @@ class WatchDecoder:
         if b"\n" not in chunk:
             return []
         *lines, self._unread = self._unread.split(b"\n")
-        changes, is_fragment = self._incomplete, False
+        changes = self._incomplete
+        is_fragment = False
         for result in map(result_of, lines):
             changes += _changes(result)
             is_fragment = result.get("fragment", False)

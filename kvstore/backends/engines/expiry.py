@@ -28,7 +28,8 @@ GRACE_MS = 1_500
 """A watch gives the engine this long to delete an expired key before it reports the expiry itself."""
 TRACKED_MAX = 10_000
 """A watch remembers about this many expiry times, the earliest ones. It scans the notes again when they have passed."""
-POLL_S, SCAN_S = 0.5, 0.1
+POLL_S = 0.5
+SCAN_S = 0.1
 """A watch looks for overdue values at most every POLL_S, and each time spends about SCAN_S on an unfinished scan."""
 _Notes = dict[tuple[bytes, int], Cell]
 """Notes by the key and the revision of their value."""
@@ -58,7 +59,8 @@ class ExpiryTracker:
 
     def __init__(self, call: Call, prefix: bytes, began_at: int) -> None:
         """`began_at` is the engine's revision when the watch began. Changes up to it are replayed history."""
-        self._call, self._began_at = call, began_at
+        self._call = call
+        self._began_at = began_at
         self._first, self._end = layout.span(NOTE + prefix)
         self._scan_from: bytes | None = self._first
         self._rescan_at_ms = inf
@@ -76,7 +78,8 @@ class ExpiryTracker:
         """
         puts = [change for change in changes if isinstance(change, LeasedPut)]
         stored = await self._read_notes({put.key for put in puts}, 0) if puts else {}
-        notes, now_ms = stored | await self._read_replaced_notes(puts, stored), self._call.now_ms()
+        notes = stored | await self._read_replaced_notes(puts, stored)
+        now_ms = self._call.now_ms()
         kinds: dict[tuple[str, str, str], Literal["expire"] | None] = {}
         for key, value, revision, before in changes:
             self._pending.pop(key, None)
@@ -103,7 +106,8 @@ class ExpiryTracker:
         """
         if time.monotonic() < self._next_poll_s:
             return []
-        call, due_ms = self._call, self._call.now_ms() - GRACE_MS
+        call = self._call
+        due_ms = self._call.now_ms() - GRACE_MS
         await self._scan(due_ms)
         due = {key: at for key, (end_ms, at) in self._pending.items() if end_ms <= due_ms and at <= position}
         # The watch may be behind: a value that was given a new TTL in time has another revision by now.
@@ -121,8 +125,10 @@ class ExpiryTracker:
 
     async def _scan(self, due_ms: int) -> None:
         if self._scan_from is None and self._rescan_at_ms <= due_ms and len(self._pending) < TRACKED_MAX:
-            self._scan_from, self._rescan_at_ms = self._first, inf
-        call, stop_s = self._call, time.monotonic() + SCAN_S
+            self._scan_from = self._first
+            self._rescan_at_ms = inf
+        call = self._call
+        stop_s = time.monotonic() + SCAN_S
         while self._scan_from is not None and time.monotonic() < stop_s:
             try:
                 found = await call.ask(call.engine.scan, self._scan_from, self._end, LIST_LIMIT_MAX)
@@ -136,14 +142,16 @@ class ExpiryTracker:
 
     def _track(self, note: Cell) -> int:
         """Remember the expiry time in this note and return it. 0 means that the value does not expire."""
-        key, end_ms = note.key.removeprefix(NOTE), layout.decoded(note, Note).expires_at_ms
+        key = note.key.removeprefix(NOTE)
+        end_ms = layout.decoded(note, Note).expires_at_ms
         if 0 < end_ms < self._rescan_at_ms and self._reported.get(key) != note.revision:
             self._pending[key] = end_ms, note.revision
             if len(self._pending) > 2 * TRACKED_MAX:
                 *kept, (_, (first_dropped_ms, _)) = heapq.nsmallest(
                     TRACKED_MAX + 1, self._pending.items(), key=lambda item: item[1]
                 )
-                self._pending, self._rescan_at_ms = dict(kept), min(self._rescan_at_ms, first_dropped_ms)
+                self._pending = dict(kept)
+                self._rescan_at_ms = min(self._rescan_at_ms, first_dropped_ms)
         return end_ms
 
     async def _read_replaced_notes(self, puts: Sequence[Change], stored: _Notes) -> _Notes:

@@ -30,7 +30,8 @@ class Leases:
 
     def __init__(self) -> None:
         self._shortest_s = 0.0
-        self._shared, self._shared_until_s = 0, 0.0
+        self._shared = 0
+        self._shared_until_s = 0.0
         self._shared_uses = 0
         self._pool = _Pool()
 
@@ -60,7 +61,8 @@ class Leases:
         if (now_s := time.monotonic()) >= self._shared_until_s or self._shared_uses > LEASE_KEYS_MAX:
             self._shared_uses = 1  # Concurrent writes keep using a full lease until the new one is granted.
             lease = await call.ask(call.engine.lease, VERDICT_KEPT_MS / 1000 + SHARED_S)
-            self._shared, self._shared_until_s = lease.id, now_s + SHARED_S
+            self._shared = lease.id
+            self._shared_until_s = now_s + SHARED_S
         return self._shared
 
     def doubt(self) -> None:
@@ -72,7 +74,8 @@ class _Pool:
     """Leases by the second in which they end. A new one costs the engine as much as a commit does."""
 
     def __init__(self) -> None:
-        self._began_s, self._began_wall_s = time.monotonic(), wall_ms() / 1000
+        self._began_s = time.monotonic()
+        self._began_wall_s = wall_ms() / 1000
         self._keys: Counter[int] = Counter()
         self._leases: dict[tuple[int, int], int] = {}
 

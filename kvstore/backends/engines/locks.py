@@ -30,14 +30,16 @@ LOOK_S = 1.0
 """How often that is renewed."""
 LEASES_MAX = 32
 """How many of its latest leases a waiter revokes when it gives up. Older ones carry no key, and expire."""
-HOLDS, WAITS = b'"holds"', b'"waits"'
+HOLDS = b'"holds"'
+WAITS = b'"waits"'
 
 
 class Standing:
     """A lock at one revision."""
 
     def __init__(self, name: str, cells: Iterable[Cell]) -> None:
-        self.name, self.places = name, {cell.key: cell for cell in cells}
+        self.name = name
+        self.places = {cell.key: cell for cell in cells}
         kept = self.places.pop(layout.lock_key(name), None)
         self.state, self.revision = (layout.decoded(kept, LockState), kept.revision) if kept else (LockState(), 0)
         grants = {layout.lock_key(name, grant.token): grant for grant in self.state.grants}
@@ -50,7 +52,8 @@ class Standing:
         """Of one that is held."""
         left_s = await each(lambda key: call.ask(call.engine.left_s, self.places[key].lease), self.held)
         holders = tuple(Holder(one.owner, one.fence, one.ttl_ms / 1000, left_s[key]) for key, one in self.held.items())
-        first, state = holders[0], self.state
+        first = holders[0]
+        state = self.state
         return LockInfo(
             self.name, first.owner, state.fence, first.ttl, first.expires_in, len(self.line), state.permits, holders
         )
@@ -70,9 +73,13 @@ class Wait:
     def __init__(self, call: Call, name: str, wish: Wish, wait_s: float, *, was_reached: bool) -> None:
         self.was_reached = was_reached
         """Whether the engine is known to exist at its address. Only then does the wait go on through an outage."""
-        self._call, self._engine, self._name, self._wish = call, call.engine, name, wish
+        self._call = call
+        self._engine = call.engine
+        self._name = name
+        self._wish = wish
         self._end_s = time.monotonic() + wait_s
-        self._state_key, self._place = layout.lock_key(name), layout.lock_key(name, wish.token)
+        self._state_key = layout.lock_key(name)
+        self._place = layout.lock_key(name, wish.token)
         self._leases: deque[int] = deque(maxlen=LEASES_MAX)
         self._seen = 0
         """The revision of the last look."""
@@ -114,7 +121,8 @@ class Wait:
     async def _step(self) -> Grant | LockHeld | None:
         """Looks at the lock, and does what is next."""
         found = await self._call.ask(whole, self._engine, *layout.span(self._state_key))
-        lock, self._seen = Standing(self._name, found.cells), found.revision
+        lock = Standing(self._name, found.cells)
+        self._seen = found.revision
         self.was_reached = True
         if self._place in lock.held:  # by a commit whose answer was lost
             return lock.held[self._place]

@@ -45,7 +45,8 @@ async def whole(engine: Engine, first: bytes, end: bytes, *, is_strong: bool = T
     cells: list[Cell] = []
     while True:
         found = await engine.scan(first, end, LIST_LIMIT_MAX, is_strong=is_strong, at=at)
-        cells, at = cells + found.cells, found.revision
+        cells = cells + found.cells
+        at = found.revision
         if found.next is None:
             return Found(cells, at)
         first = found.next
@@ -55,9 +56,12 @@ class Listing:
     """One page of the keys with a prefix."""
 
     def __init__(self, call: Call, level: Level, prefix: bytes, after: bytes | None) -> None:
-        self._call, self._level, self._is_strong = call, level, level is Level.STRONG
+        self._call = call
+        self._level = level
+        self._is_strong = level is Level.STRONG
         first, end = layout.span(prefix)
-        first, (ours, behind) = max(first, (after or b"") + b"\0"), layout.span(RESERVED)
+        first = max(first, (after or b"") + b"\0")
+        (ours, behind) = layout.span(RESERVED)
         self._left = [(low, high) for low, high in ((first, min(end, ours)), (max(first, behind), end)) if low < high]
         """The spans still to be scanned, on both sides of the reserved one."""
         self._scan_keys_max = SCAN_KEYS_MAX
@@ -75,10 +79,13 @@ class Listing:
     async def page(self, limit: int, with_values: bool) -> Page:
         """Values are fetched either way, for their sizes. A page that has taken half of its time ends early."""
         entries: list[Entry] = []
-        call, fitting, size = self._call, FIRST_SCAN_KEYS, 1
+        call = self._call
+        fitting = FIRST_SCAN_KEYS
+        size = 1
         while self._left and (wanted := min(fitting, limit - len(entries))) > 0 and not self._is_late:
             found, notes = await call.ask(self._scan_with_notes, wanted)
-            records, now_ms = await records_of(call, self._taken(found, notes), notes), call.now_ms()
+            records = await records_of(call, self._taken(found, notes), notes)
+            now_ms = call.now_ms()
             entries += [_entry(key, record, with_values, now_ms) for key, record in records.items()]
             size += sum(len(record.value or b"") for record in records.values())
             fitting = (BATCH_BYTES_MAX - size) * len(entries) // size if entries else fitting
@@ -113,7 +120,8 @@ class Listing:
     async def _notes(self, cells: Sequence[Cell], revision: int) -> dict[bytes, Cell]:
         if not cells:
             return {}
-        first, end = NOTE + cells[0].key, NOTE + cells[-1].key + b"\0"
+        first = NOTE + cells[0].key
+        end = NOTE + cells[-1].key + b"\0"
         notes = await whole(self._call.engine, first, end, is_strong=False, at=revision)
         return {note.key: note for note in notes.cells}
 
@@ -130,5 +138,7 @@ class Listing:
 
 
 def _entry(key: bytes, record: Record, with_value: bool, now_ms: int) -> Entry:
-    version, size, value = version_text(record.origin), len(record.value or b""), record.value if with_value else None
+    version = version_text(record.origin)
+    size = len(record.value or b"")
+    value = record.value if with_value else None
     return Entry(key.decode(), version, size, record.content_type, value, expires_in_s(record, now_ms))

@@ -34,7 +34,8 @@ class Fingerprint(NamedTuple):
         """Return the fingerprint after all changes of one revision. A revision that is already included is ignored."""
         if revision <= self.revision:
             return self
-        keys_hash, values_hash = self.keys_hash, 0
+        keys_hash = self.keys_hash
+        values_hash = 0
         for key, value, _, before in changes:
             if before is not None:
                 keys_hash ^= _key_hash(key, before.revision)
@@ -56,7 +57,8 @@ async def read_fingerprint(call: Call, prefix: bytes, revision: int) -> Fingerpr
             found = await _read_history(
                 call, call.engine.scan, start, high, LIST_LIMIT_MAX, at=revision, with_values=False
             )
-            cells, start = [cell for cell in found.cells if layout.is_shown(cell.key)], found.next
+            cells = [cell for cell in found.cells if layout.is_shown(cell.key)]
+            start = found.next
             for cell in cells:
                 keys_hash ^= _key_hash(cell.key, cell.revision)
             if newest := [cell.key for cell in cells if cell.revision == revision]:

@@ -53,7 +53,9 @@ class EngineStore:
         """idempotent: whether every write bears a mark (marks.py). is_patient: see Call. Raises ValueError."""
         self._made_of = address, credentials, timeout_s, idempotent, is_patient
         self._make, self._address = engine_at(address, credentials)
-        self.timeout_s, self._idempotent, self._is_patient = timeout_s, idempotent, is_patient
+        self.timeout_s = timeout_s
+        self._idempotent = idempotent
+        self._is_patient = is_patient
         self._engine: Engine | None = None
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -110,7 +112,8 @@ class EngineStore:
 
     async def batch(self, operations: Sequence[values.Operation], terms: Terms) -> Results:
         """One result for each, in order."""
-        level, key = self._level(terms), terms.idempotency_key
+        level = self._level(terms)
+        key = terms.idempotency_key
         validation.operations(len(operations))
         local_ops.check_size(operations)
         call = self._call(terms.timeout_s, is_read=all(isinstance(one, values.Get) for one in operations))
@@ -156,7 +159,9 @@ class EngineStore:
 
     async def delete_part(self, prefix: str, after: str | None, terms: Terms) -> Part:
         """Deletes a page, as a batch."""
-        level, bounds, call = self._level(terms), local_ops.bounds(prefix, after), self._call(terms.timeout_s)
+        level = self._level(terms)
+        bounds = local_ops.bounds(prefix, after)
+        call = self._call(terms.timeout_s)
         request = Fingerprints(fingerprints.of_prefix_delete(*bounds), legacy.engine_prefix_delete(*bounds))
         mark = Mark(terms.idempotency_key, request)
         if mark.is_callers and (found := await call.cell(mark.key)):
@@ -248,9 +253,12 @@ class EngineStore:
         self, name: str, *, owner: str, ttl_s: float, wait_s: float, permits: int, timeout_s: float | None
     ) -> values.Lease:
         """Takes the lock. When the call is cancelled, or fails, what may have been granted is given back."""
-        token, call, ttl_ms = secrets.token_hex(24), self._call(timeout_s), validation.lease_ms(ttl_s * 1000)
+        token = secrets.token_hex(24)
+        call = self._call(timeout_s)
+        ttl_ms = validation.lease_ms(ttl_s * 1000)
         wish = Wish(validation.owner("owner", owner), token_digest(token), ttl_ms, validation.permits(permits))
-        name, wait_s = validation.lock_name(name.encode()), validation.total_wait_s(wait_s)
+        name = validation.lock_name(name.encode())
+        wait_s = validation.total_wait_s(wait_s)
         wait = locks.Wait(call, name, wish, wait_s, was_reached=self._has_locked)
         try:
             grant = await wait.granted()
@@ -294,7 +302,9 @@ class EngineStore:
     async def propose(self, name: str, candidate: str, value: Any, *, timeout_s: float | None) -> values.Decision:
         """Decides the vote if nobody has."""
         proposal = validation.proposal(validation.owner("candidate", candidate), msgspec.json.encode(value))
-        key, call, ours = _vote_key(name), self._call(timeout_s), vote.Decision(proposal, wall_ms())
+        key = _vote_key(name)
+        call = self._call(timeout_s)
+        ours = vote.Decision(proposal, wall_ms())
         with call.writing():
             while (found := await call.cell(key)) is None:
                 if await call.commit({key: 0}, [Write(key, msgspec.json.encode(ours))]):

@@ -63,7 +63,9 @@ class Transaction:
         self, call: Call, leases: Leases, groups: Sequence[Sequence[Planned]], level: Level, mark: Mark | None
     ) -> None:
         """level: of one that only reads."""
-        self._call, self._leases, self._groups = call, leases, groups
+        self._call = call
+        self._leases = leases
+        self._groups = groups
         steps = [step for group in groups for step in group]
         self._level, self._mark = (Level.STRONG, mark) if any(may_change(one.edit) for one in steps) else (level, None)
         self._keys = {key for key, edit, _ in steps if not is_blind(edit)}
@@ -81,7 +83,8 @@ class Transaction:
 
     async def results(self) -> list[Any]:
         """Of each step; of a group that is refused, only the refusal. Raises KvstoreError."""
-        call, mark = self._call, self._mark
+        call = self._call
+        mark = self._mark
         with call.writing(mark.idempotency_key if mark else None):
             must_look = self._must_mark or (self._keys and not self._only_creates)
             await (self._look() if must_look else call.ask(call.engine.ready))
@@ -111,11 +114,13 @@ class Transaction:
         wanted = [*self._guarded, *(NOTE + key for key in self._keys), *map(layout.lock_key, self._locks)]
         if not wanted:
             return
-        call, is_strong = self._call, self._level is Level.STRONG
+        call = self._call
+        is_strong = self._level is Level.STRONG
         while True:
             found = await call.ask(call.engine.read, wanted, is_strong=is_strong)
             cells = self._cells = {cell.key: cell for cell in found.cells}
-            stored, now_ms = self._keys & cells.keys(), call.now_ms()
+            stored = self._keys & cells.keys()
+            now_ms = call.now_ms()
             expired = {key: cells[key] for key in stored if expiry.is_expired(cells[key], cells, now_ms)}
             # A strong request deletes an expired value before it reports it as absent. Otherwise a touch that is
             # still in flight, or a client with a slightly different clock, could bring the value back.
@@ -137,7 +142,8 @@ class Transaction:
         return layout.decoded(cell, LockState) if cell else LockState()
 
     async def _worked_out(self) -> tuple[list[Any], list[Write]]:
-        call, now_ms = self._call, self._call.now_ms()
+        call = self._call
+        now_ms = self._call.now_ms()
         moment = local_ops.Moment(self._record, self._lock, PENDING, now_ms, call.receipt(self._level))
         ran = [local_ops.run(group, moment) for group in self._groups]
         changed = {key: record for _, records in ran for key, record in records.items()}

@@ -40,7 +40,8 @@ async def changes(call: Call, prefix: bytes, after: str | None, with_values: boo
     cursor = _Cursor(call, prefix, with_values)
     yield News((), is_reset=not await cursor.start(after))
     reset: News | None = None
-    has_failed, is_stream_failing = False, False
+    has_failed = False
+    is_stream_failing = False
     while True:
         try:
             await _now(replace(call, timeout_s=min(call.timeout_s, PROBE_TIMEOUT_S)))
@@ -74,7 +75,9 @@ class _Cursor:
     """The position of a watch in the engine's history."""
 
     def __init__(self, call: Call, prefix: bytes, with_values: bool) -> None:
-        self._call, self._prefix, self._with_values = call, prefix, with_values
+        self._call = call
+        self._prefix = prefix
+        self._with_values = with_values
         self._prefix_digest = layout.digest(prefix)[:6]
         self.revision = 0
         """The stream continues after this revision."""
@@ -94,10 +97,12 @@ class _Cursor:
             except (Compacted, _HistoryLost):
                 pass
             else:
-                self.revision, self._resumed_at = revision - bool(parts["key"]), parts["place"] + "-"
+                self.revision = revision - bool(parts["key"])
+                self._resumed_at = parts["place"] + "-"
                 return True
         self._fingerprint = await read_fingerprint(self._call, self._prefix, now)
-        self.revision, self._resumed_at = self._fingerprint.revision, ""
+        self.revision = self._fingerprint.revision
+        self._resumed_at = ""
         return not after
 
     async def verify(self) -> None:
@@ -114,7 +119,8 @@ class _Cursor:
 
     async def advance(self, some: list[Change]) -> list[Event]:
         """Turn the changes into events and move past them. The position stays where it was if this raises."""
-        call, shown = self._call, [one for one in some if layout.is_shown(one.key)]
+        call = self._call
+        shown = [one for one in some if layout.is_shown(one.key)]
         deleted = [(one.revision, one.before) for one in shown if one.value is None]
         leased = {revision: before.lease for revision, before in deleted if before and before.lease}
         is_expiry = await each(lambda revision: call.ask(_is_expiry, call, revision, leased[revision]), leased)
@@ -132,7 +138,8 @@ class _Cursor:
             self._fingerprint = self._fingerprint.after(self.revision, ())
         if events and self._resumed_at:
             delivered = (count for count, event in enumerate(events, 1) if event.id.startswith(self._resumed_at))
-            events, self._resumed_at = events[next(delivered, 0) :], ""
+            events = events[next(delivered, 0) :]
+            self._resumed_at = ""
         return [*filter(None, map(corrected, events))]
 
     async def overdue(self) -> list[Event]:

@@ -56,7 +56,10 @@ def level_of(terms: Terms) -> Level:
 
 def step_of(operation: values.Operation, level: Level) -> WriteRequest | ReadRequest:
     """The operation as the cluster's own functions take it, checked. Raises BadRequest."""
-    key, value, content_type, ttl_ms = validation.key(operation.key.encode()), None, "", 0
+    key = validation.key(operation.key.encode())
+    value = None
+    content_type = ""
+    ttl_ms = 0
     if isinstance(operation, values.Get):
         return ReadRequest(key, level, _N, 0.0, local_ops.fence_of(operation.fence, level, "read"))
     if isinstance(operation, values.Put):
@@ -154,7 +157,8 @@ def _read(file: Reading, look: ReadRequest, now_ms: int) -> values.Value | Kvsto
         raise Expired
     if look.fence is not None:
         assert isinstance(file, Writing), "the key is to remember the fence"
-        change, base = Settle(fence=look.fence), record
+        change = Settle(fence=look.fence)
+        base = record
         record = change.marked(base, OLDEST, OLDEST)
         if record is not None and record is not base:
             file.put(look.key, record)
@@ -171,7 +175,8 @@ def value_of(key: bytes, record: Record | None, level: Level, now_ms: int) -> va
         receipt = _STRONG_RECEIPT
     else:
         receipt = receipt_of(level, max(0, now_ms - unix_ms_of(record.origin)) / 1000)
-    version, left_s = version_text(record.origin), expires_in_s(record, now_ms)
+    version = version_text(record.origin)
+    left_s = expires_in_s(record, now_ms)
     return values.Value(key.decode(), record.value, version, record.content_type, left_s, receipt)
 
 
@@ -179,7 +184,8 @@ def transact(planned: Sequence[local_ops.Planned], file: Writing, now_ms: int) -
     """The result of each step, or only the refusal: what has expired stays deleted either way. Raises EntryDamaged."""
     sweep(file, now_ms)
     settle(file, {one.key for one in planned}, now_ms)
-    version, receipt = file.next_version(now_ms), receipt_of(Level.STRONG)
+    version = file.next_version(now_ms)
+    receipt = receipt_of(Level.STRONG)
     results, changed = local_ops.run(
         planned, local_ops.Moment(file.entry, partial(_lock, file), version, now_ms, receipt)
     )

@@ -28,7 +28,8 @@ from kvstore.storage.shared_file.transaction import Reading, Writing
 Work = Callable[[Writing, int], list[Any]]
 """(file, now_ms) -> results, refusals among them."""
 _DIGEST_BYTES = 16
-_ANSWER, _UNTIL = REGISTER + b"answer/", REGISTER + b"answer-until/"
+_ANSWER = REGISTER + b"answer/"
+_UNTIL = REGISTER + b"answer-until/"
 
 
 def once(idempotency_key: str, request: Fingerprints, work: Work, file: Writing, now_ms: int) -> list[Any]:

@@ -135,7 +135,8 @@ def decode_notes(beside: bytes | None, era: str, now_ms: int) -> Notes:
 FIRST_PAUSE_S = 0.005
 PAUSE_GROWTH = 0.05
 """Of the time waited: whoever has waited for a second does not mind another twentieth of it."""
-PAUSE_S_MAX, PAUSE_S_MAX_BEHIND = 0.05, 0.1
+PAUSE_S_MAX = 0.05
+PAUSE_S_MAX_BEHIND = 0.1
 """For who is first in the line, and for those behind."""
 
 
@@ -171,7 +172,8 @@ class FileRegister:
 
     def __init__(self, key: bytes, attempts: Attempts, clock: Clock) -> None:
         self.key = key
-        self._attempts, self._clock = attempts, clock
+        self._attempts = attempts
+        self._clock = clock
 
     async def read(self, timeout_s: float) -> bytes | None:
         """See Register."""
@@ -218,7 +220,8 @@ class LockRegister(FileRegister):
 
     def __init__(self, key: bytes, attempts: Attempts, clock: Clock, era: str, times: LeaseTimes) -> None:
         super().__init__(key, attempts, clock)
-        self._era, self._times = era, times
+        self._era = era
+        self._times = times
         self.wanted: Wanted | None = None
         self.leaving: bytes | None = None
         """Who waits no longer, once the next change is made."""
@@ -250,7 +253,8 @@ class LockRegister(FileRegister):
         self._times.learn(self.key, {identity: since_ms / 1000 for identity, since_ms in learned.since().items()})
 
     def _changed(self, file: Writing, function: Function) -> Changed:
-        cell, now_ms = file.register(self.key), self.now_ms()
+        cell = file.register(self.key)
+        now_ms = self.now_ms()
         before = decode_notes(cell.beside, self._era, now_ms)
         is_turn = self.wanted is None or before.place_of(self.wanted.token) == 0
         value = function(cell.value, self._clock.wall_ms()) if is_turn else None
@@ -283,7 +287,11 @@ class Wait:
     def __init__(
         self, lock: Lock, register: LockRegister, watch: LeaseWatch, wish: Wish, wait_s: float, source: random.Random
     ) -> None:
-        self._lock, self._register, self._watch, self._wish, self._wait_s = lock, register, watch, wish, wait_s
+        self._lock = lock
+        self._register = register
+        self._watch = watch
+        self._wish = wish
+        self._wait_s = wait_s
         self._random = source
         self._began_s = watch.now_s
         register.wanted = Wanted(wish.token, wish.owner, wait_s > 0)
@@ -305,7 +313,8 @@ class Wait:
 
     async def give_up(self, timeout_s: float) -> None:
         """Leaves the line, and gives back what may have been granted. Raises RegisterError."""
-        self._register.wanted, self._register.leaving = None, self._wish.token
+        self._register.wanted = None
+        self._register.leaving = self._wish.token
         await self._lock.release(self._wish.token, timeout_s)
 
     async def _tried(self, timeout_s: float) -> Grant | None:
@@ -343,7 +352,8 @@ class Wait:
         return self._began_s + self._wait_s - self._watch.now_s
 
     def _held(self) -> Exception:
-        state, line = self._lock.state, self._register.notes.line
+        state = self._lock.state
+        line = self._register.notes.line
         holders = [grant.owner for grant in state.grants] if state is not None else []
         owner = next(iter(holders), None) or next((one.owner for one in line if one.token != self._wish.token), None)
         permits = state.permits if state is not None and state.grants else self._wish.permits

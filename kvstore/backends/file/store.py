@@ -70,7 +70,8 @@ class FileStore:
         """Touches nothing yet. Raises ValueError for a path that names no file."""
         if os.fsdecode(path) in ("", ":memory:"):
             raise ValueError(f"{os.fsdecode(path)!r} names no file; processes share a file on a disk")
-        self._path, self._clock = path, clock or SystemClock()
+        self._path = path
+        self._clock = clock or SystemClock()
         self._random = source or random.Random()
         self.timeout_s = timeout_s
         self._file = SharedFile(path)
@@ -179,7 +180,8 @@ class FileStore:
         """A part of the keys with this prefix."""
         entries.level_of(terms)
         first, behind = local_ops.bounds(prefix, after)
-        count, now_ms = validation.limit(limit), self._clock.wall_ms()
+        count = validation.limit(limit)
+        now_ms = self._clock.wall_ms()
         return await self._settled(
             lambda file: entries.page(file, first, behind, count, with_values, now_ms), terms.timeout_s
         )
@@ -237,7 +239,8 @@ class FileStore:
     ) -> values.Lease:
         """Takes the lock. When the call is cancelled, or fails, what may have been granted is given back."""
         token = secrets.token_hex(TOKEN_BYTES)
-        ttl_ms, wait_s = validation.lease_ms(ttl_s * 1000), validation.total_wait_s(wait_s)
+        ttl_ms = validation.lease_ms(ttl_s * 1000)
+        wait_s = validation.total_wait_s(wait_s)
         wish = Wish(validation.owner("owner", owner), token_digest(token), ttl_ms, validation.permits(permits))
         lock, register = self._lock(name)
         wait = Wait(lock, register, self._times, wish, wait_s, self._random)
@@ -351,7 +354,8 @@ class FileStore:
         )
         if not holders:
             return None
-        first, waiters = holders[0], len(register.notes.line)
+        first = holders[0]
+        waiters = len(register.notes.line)
         return values.LockInfo(
             name_of_lock(key), first.owner, state.fence, first.ttl, first.expires_in, waiters, state.permits, holders
         )

@@ -25,7 +25,8 @@ class AuditLog:
 
     def __init__(self, path: Path) -> None:
         """Raises OSError."""
-        self._path, self._looked_s = path, time.monotonic()
+        self._path = path
+        self._looked_s = time.monotonic()
         try:
             self._file = self._open()
         except OSError as error:

@@ -9,12 +9,14 @@ from collections import Counter
 
 FREE = 5
 """So many are slips, and answered at once."""
-DELAY_S, DELAY_S_MAX = 0.05, 1.0
+DELAY_S = 0.05
+DELAY_S_MAX = 1.0
 """The first delay, which doubles up to the last."""
 FORGOTTEN_S = 60.0
 """An address is, after so long without one."""
 ADDRESSES_MAX = 10_000
-HELD_OF_ONE_MAX, HELD_MAX = 16, 256
+HELD_OF_ONE_MAX = 16
+HELD_MAX = 256
 """Answers that wait, each of which keeps a connection."""
 
 

@@ -22,7 +22,9 @@ from kvstore.server.auth.rights import ALL, Rights
 
 TRUSTED_S = 4.0
 """Five seconds are promised; the rest is for requests that are under way."""
-READ_EVERY_S, RETRY_S, READ_S = 0.5, 0.1, 1.5
+READ_EVERY_S = 0.5
+RETRY_S = 0.1
+READ_S = 1.5
 PAUSE_S = 0.02
 """Between two readings, however many ask for one: strangers can."""
 log = structlog.get_logger()
@@ -48,14 +50,18 @@ class Keyring:
 
     def __init__(self, root_file: Path, register: Callable[[], Register], wall_ms: Callable[[], int]) -> None:
         """register: that of the table; raises NotChanged while this node is no member."""
-        self._root_file, self._register, self._wall_ms = root_file, register, wall_ms
+        self._root_file = root_file
+        self._register = register
+        self._wall_ms = wall_ms
         self._loop = asyncio.get_running_loop()
-        self._root, self._root_fault = b"", ""
+        self._root = b""
+        self._root_fault = ""
         self._table: bytes | None = None
         self._by_digest: dict[bytes, Caller] = {}
         self.met: dict[str, Caller] = {}
         """For who wants to spare himself the digest: it is emptied whenever a token changes."""
-        self.until_s, self.until_ms = float("-inf"), 0
+        self.until_s = float("-inf")
+        self.until_ms = 0
         self.readings = 0
         """Grows whenever a token may have changed."""
         self._waiting: list[asyncio.Future[bool]] = []
@@ -80,7 +86,8 @@ class Keyring:
     async def run(self) -> None:
         """Reads, until it is cancelled."""
         while True:
-            waiting, self._waiting = self._waiting, []
+            waiting = self._waiting
+            self._waiting = []
             self._is_wanted.clear()
             self._read_root()
             has_read = await self._read_table()
@@ -92,22 +99,26 @@ class Keyring:
                     await self._is_wanted.wait()
 
     async def _read_table(self) -> bool:
-        began_s, began_ms = self._loop.time(), self._wall_ms()
+        began_s = self._loop.time()
+        began_ms = self._wall_ms()
         try:
             table = await self._register().read(READ_S)
         except NotChanged:
             return False
         if table != self._table:
-            rows, self._table = tokens.decode(table), table
+            rows = tokens.decode(table)
+            self._table = table
             self._by_digest = {row.digest: Caller(row.name, Rights(row.grants), row.expires_ms) for row in rows}
             self.met.clear()
         self.readings += 1
-        self.until_s, self.until_ms = began_s + TRUSTED_S, began_ms + int(TRUSTED_S * 1000)
+        self.until_s = began_s + TRUSTED_S
+        self.until_ms = began_ms + int(TRUSTED_S * 1000)
         return True
 
     def _read_root(self) -> None:
         try:
-            root, fault = tokens.digest_of(read_token(self._root_file)), ""
+            root = tokens.digest_of(read_token(self._root_file))
+            fault = ""
         except (OSError, ValueError) as error:
             root, fault = self._root, str(error)
         if fault not in ("", self._root_fault):
@@ -115,4 +126,5 @@ class Keyring:
         if root != self._root:
             self.met.clear()
             self.readings += 1
-        self._root, self._root_fault = root, fault
+        self._root = root
+        self._root_fault = fault

@@ -230,13 +230,15 @@ def _membership(values: dict[str, Any]) -> list[str]:
 
 def _joining(values: dict[str, Any]) -> list[str]:
     """Makes the node the only member that it is told of: of a list that all nodes share, only its own entry counts."""
-    name, peer = values.get("name"), values.get("peer")
+    name = values.get("name")
+    peer = values.get("peer")
     if name is None or peer is None:
         return []
     own = next((member for member in values.get("members", ()) if member.name == name), None)
     if own is None or not peer.is_wildcard:
         own = MemberAddress(name, peer.host, peer.port, own.zone if own is not None else "")
-    values["members"], faults = (own,), []
+    values["members"] = (own,)
+    faults = []
     if own.peer.is_wildcard:
         faults.append(
             f"--peer is {peer}, which nobody can call: give that as --peer-listen, and here what others reach"
@@ -249,7 +251,8 @@ def _joining(values: dict[str, Any]) -> list[str]:
 def _exposure(values: Mapping[str, Any]) -> list[str]:
     faults = []
     flag = "--peer-listen" if values.get("peer_listen") else "--peer"
-    peer, http = values.get("peer_listen") or values.get("peer"), values.get("http")
+    peer = values.get("peer_listen") or values.get("peer")
+    http = values.get("http")
     has_peer_tls = values.get("peer_tls_ca") and not values.get("allow_plaintext")
     if peer and not peer.is_loopback and values.get("cluster_secret_file") == b"" and not has_peer_tls:
         faults.append(
@@ -296,7 +299,8 @@ def _certificates(values: Mapping[str, Any]) -> list[str]:
 
 
 def _haste(values: Mapping[str, Any]) -> list[str]:
-    purge_after_s, offset_s = values.get("purge_after_s"), values.get("clock_offset_max_s")
+    purge_after_s = values.get("purge_after_s")
+    offset_s = values.get("clock_offset_max_s")
     if purge_after_s is None or offset_s is None or purge_after_s >= (shortest_s := shortest_purge_after_s(offset_s)):
         return []
     return [
@@ -306,7 +310,8 @@ def _haste(values: Mapping[str, Any]) -> list[str]:
 
 
 def _collision(values: Mapping[str, Any]) -> list[str]:
-    peer, http = values.get("peer_listen") or values.get("peer"), values.get("http")
+    peer = values.get("peer_listen") or values.get("peer")
+    http = values.get("http")
     if not peer or not http or peer.port != http.port:
         return []
     if peer.host != http.host and not (peer.is_wildcard or http.is_wildcard):

@@ -96,7 +96,8 @@ class Access:
     """Of a node with authentication."""
 
     def __init__(self, config: NodeConfig, keyring: Keyring, wall_ms: Callable[[], int]) -> None:
-        self.keyring, self._wall_ms = keyring, wall_ms
+        self.keyring = keyring
+        self._wall_ms = wall_ms
         by_setting = {For.HEALTH: config.health_access, For.METRICS: config.metrics_access}
         self._open = [For.ANYBODY, *(scope for scope, setting in by_setting.items() if setting == "open")]
         self.failures = dict.fromkeys(("missing", "wrong", "expired", "unconfirmed", "forbidden"), 0)
@@ -126,7 +127,8 @@ class Access:
 
     def _known(self, caller: Caller, right: Right) -> _Known:
         starts = (span.start.decode() for span in caller.rights.within(right, b"") if not span.is_single)
-        keyring, unescaped = self.keyring, tuple(start for start in starts if "%" not in start)
+        keyring = self.keyring
+        unescaped = tuple(start for start in starts if "%" not in start)
         return (
             caller,
             unescaped,
@@ -136,9 +138,12 @@ class Access:
         )
 
     def _check(self, visit: Visit, route: Route, right: Right, rest_of_path: str) -> None:
-        caller, scope = visit.caller, route.needs.scope
+        caller = visit.caller
+        scope = route.needs.scope
         if route.name_of is not None and scope is For.NAME:
-            name, headers, fence = route.name_of(rest_of_path), visit.head.headers, None
+            name = route.name_of(rest_of_path)
+            headers = visit.head.headers
+            fence = None
             if KV_FENCE in headers:
                 fence = fence_of(headers, Level.STRONG, is_read=right is Right.READ)
             self.demand(caller, right, name if type(name) is bytes else name.encode(), fence)

@@ -1,6 +1,7 @@
 """What the HTTP layer needs of the node: written by its consumer, so that the two meet in this file alone.
 
-The node (kvstore/server/node/) brings both; the tests bring a small honest stand-in. Nothing here knows HTTP. Locks and votes
+The node (kvstore/server/node/) brings both; the tests bring a small honest stand-in. Nothing here knows HTTP. Locks and
+votes
 are asked of cluster/locks/service.py directly.
 """
 

@@ -275,7 +275,8 @@ VOTE_BODY_BYTES_MAX = VALUE_BYTES_MAX + LOCK_BODY_BYTES_MAX
 TTL = "10s"
 """The lease of who asks for none: long enough for a pause of the process, short enough to wait for."""
 
-KV_LOCK_TOKEN, KV_NEW_TOKEN = istr("KV-Lock-Token"), istr("KV-New-Token")
+KV_LOCK_TOKEN = istr("KV-Lock-Token")
+KV_NEW_TOKEN = istr("KV-New-Token")
 KV_WAITED = istr("KV-Waited")
 TOKEN_BYTES = 24
 """Of chance, in each token: nobody guesses 192 bits."""

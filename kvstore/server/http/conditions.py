@@ -77,7 +77,8 @@ class Preconditions:
 
     def exact(self) -> Condition | None:
         """The same for the store to check, of a write; None where it has no word for it."""
-        match, none_match = self.match, self.none_match
+        match = self.match
+        none_match = self.none_match
         if match is None:
             return IF_ABSENT if none_match == "*" and self.unmodified_since_s is None else None
         if none_match is not None or len(match) > 1:
@@ -87,7 +88,8 @@ class Preconditions:
 
 def preconditions(headers: Headers, *, is_read: bool) -> Preconditions | None:
     """Those of a request, None when it has none. Raises BadRequest."""
-    match, none_match = _versions(headers, hdrs.IF_MATCH), _versions(headers, hdrs.IF_NONE_MATCH)
+    match = _versions(headers, hdrs.IF_MATCH)
+    none_match = _versions(headers, hdrs.IF_NONE_MATCH)
     unmodified_s = _date(headers, hdrs.IF_UNMODIFIED_SINCE) if match is None else None
     modified_s = _date(headers, hdrs.IF_MODIFIED_SINCE) if is_read and none_match is None else None
     if match is None and none_match is None and unmodified_s is None and modified_s is None:
@@ -138,7 +140,8 @@ def fence_of(headers: Headers, level: Level, *, is_read: bool) -> Fence | None:
     """The fence of a request for one key, None when it has none. Raises BadFence or NeedsStrong."""
     if KV_FENCE not in headers:
         return None
-    found, done = headers.getall(KV_FENCE), _done(is_read)
+    found = headers.getall(KV_FENCE)
+    done = _done(is_read)
     if len(found) > 1:
         raise BadFence(f"Header {KV_FENCE}: a request bears one fence, not several headers of it. Nothing was {done}.")
     return parse_fence(found[0], level, is_read=is_read)
@@ -146,7 +149,8 @@ def fence_of(headers: Headers, level: Level, *, is_read: bool) -> Fence | None:
 
 def parse_fence(text: str, level: Level, *, is_read: bool) -> Fence:
     """`<lock>=<fence>`, the lock's name percent-encoded. Raises BadFence or NeedsStrong."""
-    parts, done = _FENCE.fullmatch(text), _done(is_read)
+    parts = _FENCE.fullmatch(text)
+    done = _done(is_read)
     if parts is None:
         why = f"{text!a:.80} is no <lock>=<fence>, with the lock's name percent-encoded"
         raise BadFence(f"The fence can't be used: {why}. Nothing was {done}.")

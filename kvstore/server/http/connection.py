@@ -79,7 +79,8 @@ class WaitingClient:
     def gone(self) -> None:
         """The connection has ended."""
         self._is_over = True
-        callbacks, self._callbacks = self._callbacks, []
+        callbacks = self._callbacks
+        self._callbacks = []
         for callback in callbacks:
             safely(callback)
 
@@ -281,7 +282,8 @@ class Connection(web.RequestHandler):
 
     def answered(self, answer: Answer) -> None:
         """The answer to the lane's request: it goes out, if the client is still there."""
-        head, self.lane_head = self.lane_head, None
+        head = self.lane_head
+        self.lane_head = None
         if head is None:
             return
         try:
@@ -306,7 +308,8 @@ class Connection(web.RequestHandler):
     def end_turn(self) -> None:
         """The lane has no request any more."""
         self.is_answering = False
-        waiter, self.turn_waiter = self.turn_waiter, None
+        waiter = self.turn_waiter
+        self.turn_waiter = None
         if waiter is not None and not waiter.done():
             waiter.set_result(None)
 
@@ -334,7 +337,8 @@ class Connection(web.RequestHandler):
         """aiohttp has begun the next request of those that it was given."""
         self.is_serving = True
         if self.is_counted:
-            given, size = self.given, _size(self.given, request)
+            given = self.given
+            size = _size(self.given, request)
             if size is None:
                 self.is_counted = False
                 return
@@ -373,7 +377,8 @@ class HttpListener(web.Server):
         """sockets_max: of connections and streams together."""
         super().__init__(cast(Any, self._answer))
         self.answers = answers
-        self._connections_max, self._sockets_max = connections_max, sockets_max
+        self._connections_max = connections_max
+        self._sockets_max = sockets_max
         self.heads = KnownHeads()
         self.unread = Unread()
         self.open: dict[Connection, None] = {}
@@ -449,7 +454,8 @@ class HttpListener(web.Server):
 
 def _size(data: bytes, request: web.BaseRequest) -> int | None:
     """How many bytes the request has, which the data begins with; None where only the parser knows."""
-    end, headers = data.find(_BLANK_LINE), request.headers
+    end = data.find(_BLANK_LINE)
+    headers = request.headers
     if end < 0 or data.count(b"\n", 0, end) != len(headers):
         return None
     at = end + len(_BLANK_LINE)

@@ -183,10 +183,18 @@ class Dispatcher:
     """Answers requests."""
 
     def __init__(self, service: Service, guard: Guard, routes: Routes, log_requests: bool) -> None:
-        self.service, self._guard, self._routes, self._log_requests = service, guard, routes, log_requests
-        self._view, self._metrics, self._wall_ms = service.view, service.metrics, service.wall_ms
-        self._overload, self.bodies = service.overload, service.bodies
-        self._access, self._audit, self._attempts = service.access, service.audit, Attempts()
+        self.service = service
+        self._guard = guard
+        self._routes = routes
+        self._log_requests = log_requests
+        self._view = service.view
+        self._metrics = service.metrics
+        self._wall_ms = service.wall_ms
+        self._overload = service.overload
+        self.bodies = service.bodies
+        self._access = service.access
+        self._audit = service.audit
+        self._attempts = Attempts()
         self.stranger = ANYBODY if service.access is None else NOBODY
         """Who asks, as long as no token has said more."""
         self.clock = monotonic  # uvloop's counts whole milliseconds, and most reads take less
@@ -486,8 +494,12 @@ class Visit:
         on_answer: Callable[[Answer], None],
     ) -> None:
         """parsed: what was made of these headers before; see StraightHead."""
-        self._dispatcher, self.head, self.parsed, self.client = dispatcher, head, parsed, client
-        self.caller, self.query = dispatcher.stranger, ""
+        self._dispatcher = dispatcher
+        self.head = head
+        self.parsed = parsed
+        self.client = client
+        self.caller = dispatcher.stranger
+        self.query = ""
         self.has_read_tokens: bool | None = None
         """Whether the reading of the tokens succeeded for which it has waited."""
         self.deeds: Iterable[dict[str, object]] = ()

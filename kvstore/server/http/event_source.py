@@ -36,5 +36,6 @@ def retry_later(request: BaseRequest, refusal: Answer) -> Answer:
     has_id = request.headers.get("Last-Event-ID") or request.query.get("after")
     body = b": unavailable: %b\nretry: %d\n%b\n" % (refusal.body, RETRY_MS, b"" if has_id else b"id: 0\n")
     answer = Answer(200, STREAM_HEADERS + shared_with_origin(request), body)
-    answer.common, answer.keep_alive = refusal.common, False
+    answer.common = refusal.common
+    answer.keep_alive = False
     return answer

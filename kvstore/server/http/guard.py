@@ -34,7 +34,8 @@ class Guard:
         """own: hosts that this node is known under; allowed: those that its owner named; members: theirs, now."""
         self._allowed = frozenset(host.lower() for host in allowed)
         self._own = self._allowed | {host.lower() for host in own}
-        self._members, self._scheme = members, scheme
+        self._members = members
+        self._scheme = scheme
         self._good: set[str] = set()
 
     def check(self, request: Head) -> None:
@@ -122,7 +123,8 @@ def host_name(host: str) -> str | None:
     """The name or address in a Host header, in lower case, without port or brackets; None when it is malformed."""
     name, colon, port = host.rpartition(":")
     if not colon or host.endswith("]"):  # no port; the colons are an IPv6 address's
-        name, port = host, ""
+        name = host
+        port = ""
     try:
         return parse_host(name).removesuffix(".") if _is_port(port) else None
     except ValueError:

@@ -65,7 +65,8 @@ class KnownHead:
     __slots__ = ("body_bytes", "headers", "parsed")
 
     def __init__(self, headers: CIMultiDictProxy[str], body_bytes: int, parsed: dict[Any, Any]) -> None:
-        self.headers, self.body_bytes = headers, body_bytes
+        self.headers = headers
+        self.body_bytes = body_bytes
         self.parsed = parsed
         """See StraightHead."""
 
@@ -109,7 +110,8 @@ class KnownHeads:
 
     def learn(self, data: bytes, request: web.BaseRequest) -> None:
         """Remembers what the parser made of a request; `data` is that one, from the first byte to the last."""
-        headers, line = request.headers, _KEY_LINE.match(data)
+        headers = request.headers
+        line = _KEY_LINE.match(data)
         if line is None or not request.keep_alive or any(name in headers for name in _OUT_OF_THE_ORDINARY):
             return
         at = line.end() - 2

@@ -57,7 +57,8 @@ class TooMuch(Exception):
     def __init__(self, wait_s: float = 0.0, admission: Admission | None = None) -> None:
         """wait_s: how long those of its kind take. admission: that of its kind, where that is full."""
         super().__init__()
-        self.wait_s, self.admission = wait_s, admission
+        self.wait_s = wait_s
+        self.admission = admission
 
     def answer(self, method: str, receipt: str, request_id: str) -> Answer:
         """What is told, with this KV-Receipt, if any."""
@@ -159,7 +160,8 @@ class Overload:
         return True
 
 
-HOT_S, HOT_SHARE = 0.05, 0.25
+HOT_S = 0.05
+HOT_SHARE = 0.25
 """How long a key is taken for hot by its primary's word, and of the wait there: so its line is never empty for that."""
 HOT_KEYS_MAX = 1_000
 
@@ -195,7 +197,8 @@ class Waiters:
 
     def __init__(self, count_max: int, admission: Admission) -> None:
         """admission: of requests about locks, of which who waits is none that is under way."""
-        self.count_max, self._admission = count_max, admission
+        self.count_max = count_max
+        self._admission = admission
         self.is_stopping = False
         """From then on nobody may wait here."""
         self.count = 0
@@ -221,7 +224,8 @@ class Waiters:
 
 WINDOW_S = 0.1
 """Counts are looked at so often, or once in a hold, where that is longer: those who are held come in waves."""
-WATCH_S, WATCH_AGAIN_S = 1.0, 0.2
+WATCH_S = 1.0
+WATCH_AGAIN_S = 0.2
 MANY = 3.0
 """So many refusals for each answer, for so long (the shorter time where it has helped), and it is tried. Twice the load
 makes two, or four where its clients share the machine with the nodes."""
@@ -237,15 +241,18 @@ COUNTED_HOLDS = 2
 """So long is counted what comes: they come in waves."""
 HELPS = 0.6
 """Of the refusals before it, what may come in a trial that has shown that holding helps."""
-HOLD_S_MIN, HOLD_S_MAX = 0.01, 0.4
+HOLD_S_MIN = 0.01
+HOLD_S_MAX = 0.4
 """The longest is less than the patience of common clients by half."""
-LONGER, SHORTER = 1.5, 0.95
+LONGER = 1.5
+SHORTER = 0.95
 """From one window to the next."""
 VAIN_WINDOWS = 8
 """So many in a row in which as many came as the trial would not have passed, and it is no help any more."""
 OPENED_PER_S_MAX = 500.0
 """Connections that may be opened while refusals are held: new clients come all the time."""
-AGAIN_S, AGAIN_S_MAX = 5.0, 20.0
+AGAIN_S = 5.0
+AGAIN_S_MAX = 20.0
 """Between two trials; twice as long after each that was in vain, for one of them costs those who come at their own pace
 thousands of connections."""
 LOOK_S = 0.05
@@ -297,11 +304,13 @@ class Holding:
 
     def __init__(self, opened: Callable[[], int]) -> None:
         """opened: how many connections were ever opened."""
-        self._opened_so_far, self._opened = opened, 0
+        self._opened_so_far = opened
+        self._opened = 0
         self._ends_s = self._again_s = float("-inf")
         self._counts = _Counts()
         """Of this window."""
-        self._watch_s, self._pause_s = WATCH_S, AGAIN_S
+        self._watch_s = WATCH_S
+        self._pause_s = AGAIN_S
         self._before_per_s = 0.0
         """Refusals before the trial."""
         self.held = 0
@@ -321,8 +330,10 @@ class Holding:
         self._counts.answers += 1
 
     def _enter(self, stage: _Stage, hold_s: float) -> None:
-        self._stage, self.hold_s = stage, hold_s
-        self._sum, self._vain = _Counts(), 0
+        self._stage = stage
+        self.hold_s = hold_s
+        self._sum = _Counts()
+        self._vain = 0
 
     @property
     def _window_s(self) -> float:
@@ -330,7 +341,8 @@ class Holding:
 
     def _close(self, now_s: float) -> None:
         """The end of a window. The first refusal after its time ends it, so it may have been longer than others."""
-        counts, self._counts = self._counts, _Counts()
+        counts = self._counts
+        self._counts = _Counts()
         counts.seconds = now_s - self._ends_s + self._window_s
         opened = self._opened_so_far() - self._opened
         self._opened += opened
@@ -370,7 +382,8 @@ class Holding:
         if self._sum.seconds < COUNTED_HOLDS * self.hold_s:
             return
         if self._sum.refusals_per_s <= HELPS * self._before_per_s:
-            self._watch_s, self._pause_s = WATCH_AGAIN_S, AGAIN_S
+            self._watch_s = WATCH_AGAIN_S
+            self._pause_s = AGAIN_S
             self._enter(_Stage.HOLDING, self.hold_s)
         elif self.hold_s < HOLD_S_MAX:
             self._begin_trial(HOLD_S_MAX)
@@ -378,7 +391,8 @@ class Holding:
             self._let_go(now_s)
 
     def _adjust(self, counts: _Counts, now_s: float) -> None:
-        are_many, was_longest = counts.are_many(SHARE), self.hold_s == HOLD_S_MAX
+        are_many = counts.are_many(SHARE)
+        was_longest = self.hold_s == HOLD_S_MAX
         is_vain = are_many and was_longest and counts.refusals_per_s > HELPS * self._before_per_s
         self.hold_s = min(self.hold_s * LONGER, HOLD_S_MAX) if are_many else self.hold_s * SHORTER
         self._vain = self._vain + 1 if is_vain else 0
@@ -389,7 +403,8 @@ class Holding:
 
     def _let_go(self, now_s: float) -> None:
         """It does not help: refusals go out at once, for some time in any case."""
-        self._again_s, self._watch_s = now_s + self._pause_s, WATCH_S
+        self._again_s = now_s + self._pause_s
+        self._watch_s = WATCH_S
         self._pause_s = min(2 * self._pause_s, AGAIN_S_MAX)
         self._enter(_Stage.AT_ONCE, 0.0)
 

@@ -124,7 +124,8 @@ class Choice(msgspec.Struct, frozen=True, gc=False):
 
     def strengthened(self, majority: int) -> Choice:
         """The same at the strong level."""
-        reads, writes = max(self.reads_needed, majority), max(self.writes_needed, majority)
+        reads = max(self.reads_needed, majority)
+        writes = max(self.writes_needed, majority)
         return replace(self, level=Level.STRONG, reads_needed=reads, writes_needed=writes)
 
 
@@ -135,8 +136,11 @@ class Parameters:
         self, what: str, names: tuple[str, ...], default_level: Level, *, needed: str = "", **defaults: Any
     ) -> None:
         """needed: the one that must be given. defaults: of fields of Choice, where they are this route's own."""
-        self._what, self._names, self._needed = what, names, needed
-        self._default_level, self._defaults = default_level, defaults
+        self._what = what
+        self._names = names
+        self._needed = needed
+        self._default_level = default_level
+        self._defaults = defaults
         self.has_level = "consistency" in names
         self._remembered: dict[str, Choice] = {}
         self._n = 0

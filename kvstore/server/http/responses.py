@@ -36,11 +36,15 @@ class StraightHead:
     """That of a request which is answered without aiohttp's task: what its BaseRequest would say."""
 
     __slots__ = ("headers", "method", "parsed", "raw_path")
-    version, keep_alive = HttpVersion11, True
+    version = HttpVersion11
+    keep_alive = True
 
     def __init__(self, method: str, raw_path: str, headers: CIMultiDictProxy[str], parsed: dict[Any, Any]) -> None:
         """parsed: what was made of these headers before; it is there as often as they come."""
-        self.method, self.raw_path, self.headers, self.parsed = method, raw_path, headers, parsed
+        self.method = method
+        self.raw_path = raw_path
+        self.headers = headers
+        self.parsed = parsed
 
 
 Head = StraightHead | BaseRequest
@@ -132,7 +136,8 @@ class ReadyAnswer(Answer):
     __slots__ = ("_wire",)
 
     def __init__(self, wire: bytes) -> None:
-        self._wire, self.keep_alive = wire, True
+        self._wire = wire
+        self.keep_alive = True
 
     def wire(self, head: Head) -> bytes:
         """See Answer."""
@@ -187,7 +192,8 @@ class Problem(KvstoreError):
         """
         super().__init__(detail, code=code, status=status, **fields)
         self.applied = outcome
-        self.headers, self.close = headers, close
+        self.headers = headers
+        self.close = close
         self.told = ""
         """The KV-Receipt of the answer, of a kv request; empty where no replica was asked."""
 

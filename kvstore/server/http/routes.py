@@ -67,7 +67,8 @@ from kvstore.server.http.responses import Answer
 OF_KEYS = (KEYS, INCR, APPEND, TOUCH, GETSET)
 READ, WRITE, LOCK = (Need(right, For.NAME) for right in (Right.READ, Right.WRITE, Right.LOCK))
 READ_SOME, LOCK_SOME, ADMIN_SOME = (Need(right, For.PREFIX) for right in (Right.READ, Right.LOCK, Right.ADMIN))
-READ_KEY, ADMIN = Need(Right.READ, For.KEY), Need(Right.ADMIN, For.EVERYTHING)
+READ_KEY = Need(Right.READ, For.KEY)
+ADMIN = Need(Right.ADMIN, For.EVERYTHING)
 READ_ALL = Need(Right.READ, For.EVERYTHING)
 READ_WRITE, READ_WRITE_ALL = (Need(Right.WRITE, scope, Right.READ) for scope in (For.NAME, For.WHOLE_PREFIX))
 EACH, TOKEN, HEALTH, METRICS = (Need(None, scope) for scope in (For.EACH, For.NOTHING, For.HEALTH, For.METRICS))
@@ -76,8 +77,11 @@ OPEN = Need(None, For.ANYBODY)
 
 def routes(service: Service, streams: Streams) -> Routes:
     """All that is served."""
-    known, metrics = service.parameters, service.metrics
-    kv, reference, nothing = KeyValue(service), Reference(service), known["none"]
+    known = service.parameters
+    metrics = service.metrics
+    kv = KeyValue(service)
+    reference = Reference(service)
+    nothing = known["none"]
 
     def of_name(
         operation: str, serve: Serve, parameters: Parameters, check: Check = answerable, kind: str = "lock"
@@ -94,7 +98,8 @@ def routes(service: Service, streams: Streams) -> Routes:
         return Route(serve, ADMIN, NODE, nothing, check=unencoded)
 
     list_held = counted(metrics, "list", locks.LOCKS.list_held)
-    batch, delete_all = remembered(post_batch, BATCH_BODY_BYTES_MAX), remembered(prefixes.delete, 0)
+    batch = remembered(post_batch, BATCH_BODY_BYTES_MAX)
+    delete_all = remembered(prefixes.delete, 0)
     table = Routes(
         named={
             KEYS: {

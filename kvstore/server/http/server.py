@@ -55,7 +55,8 @@ NOTICE_S = 0.3
 library trusts a sign of life, so none of its writes meets a connection that closes."""
 NOTICE_SHARE = 0.1
 """Of the time for draining: for so long at most, requests that keep coming prolong the notice."""
-NEWCOMER_S, NEWCOMER_STEP_S = 0.25, 0.005
+NEWCOMER_S = 0.25
+NEWCOMER_STEP_S = 0.005
 """How long the request may take to come of a client that connected at the last moment."""
 HTTPS_ONLY = ask_elsewhere("A port for HTTPS", "This port speaks TLS, and nothing was done: write https://.")
 
@@ -109,12 +110,15 @@ class HttpServer:
         connections = connections_max(config.connections_max)
         bodies = Bodies(config.body_bytes_in_flight_max, body_timeout_s)
         overload = Overload(config.requests_in_flight_max, connections, bodies, lambda: self._listener.opened)
-        known, value_bytes_max = parameter_set(config.consistency), config.value_bytes_max
-        access, audit = None, AuditLog(config.audit_log) if config.audit_log else None
+        known = parameter_set(config.consistency)
+        value_bytes_max = config.value_bytes_max
+        access = None
+        audit = AuditLog(config.audit_log) if config.audit_log else None
         if config.root_token_file is not None:
             keyring = Keyring(config.root_token_file, lambda: backend.register(TOKENS_KEY), wall_ms)
             access = Access(config, keyring, wall_ms)
-        self._tasks, scheme = Tasks(), "https" if config.tls_cert else "http"
+        self._tasks = Tasks()
+        scheme = "https" if config.tls_cert else "http"
         self.service = Service(
             backend,
             locks,
@@ -187,7 +191,8 @@ class HttpServer:
         """
         if self._entrance is None:
             return
-        entrance, self._entrance = self._entrance, None
+        entrance = self._entrance
+        self._entrance = None
         self.service.overload.lag.stop()
         self._dispatcher.draining = True
         self.service.overload.waiters.is_stopping = True
@@ -223,8 +228,12 @@ class HttpServer:
                     yield name
 
     def _register(self) -> None:
-        metrics, overload, bodies = self.service.metrics, self.service.overload, self.service.bodies
-        dispatcher, listener, holding = self._dispatcher, self._listener, overload.holding
+        metrics = self.service.metrics
+        overload = self.service.overload
+        bodies = self.service.bodies
+        dispatcher = self._dispatcher
+        listener = self._listener
+        holding = overload.holding
         metrics.gauge(
             "kvstore_requests_in_flight", "HTTP requests under way", lambda: overload.at_work(dispatcher.in_flight)
         )

@@ -1,4 +1,5 @@
-"""KV-Session: a request bears its session, and its answer the same with what it has added. See kvstore/api/sessions.py."""
+"""KV-Session: a request bears its session, and its answer the same with what it has added. See
+kvstore/api/sessions.py."""
 
 from __future__ import annotations
 
@@ -11,7 +12,8 @@ from kvstore.server.http.dispatch import Visit
 
 def join(visit: Visit, key: bytes | None = None) -> None:
     """Takes up the request's session, if it has one, and chooses as that demands for the key. Raises BadRequest."""
-    text, choice = visit.head.headers.get(HEADER), visit.choice
+    text = visit.head.headers.get(HEADER)
+    choice = visit.choice
     if text is None:
         return
     try:

@@ -35,9 +35,11 @@ from kvstore.server.tracing.request_trace import HEADER, Story, in_words
 if TYPE_CHECKING:
     from kvstore.server.tracing.otlp import Exported, Exporter
 
-LINES_PER_S, LINES_AT_ONCE = 1, 10
+LINES_PER_S = 1
+LINES_AT_ONCE = 10
 """When all is slow, a few lines say why as well as thousands."""
-STORIES_PER_S, STORIES_AT_ONCE = 20, 100
+STORIES_PER_S = 20
+STORIES_AT_ONCE = 100
 """For OpenTelemetry: a story costs several times what its request did. Beyond this a request is a single span."""
 NOTICED_S = 0.01
 """Timers, and the times that the kernel keeps of a socket, are not much more exact."""
@@ -65,10 +67,14 @@ class Stories:
 
     def __init__(self, config: NodeConfig, tracer: Tracer) -> None:
         """Raises ConfigError for what OpenTelemetry can't use."""
-        self._node, self._slow_s, self._tracer = config.name, config.slow_request_s, tracer
+        self._node = config.name
+        self._slow_s = config.slow_request_s
+        self._tracer = tracer
         self._exporter = _exporter(config)
-        self._lines, self._stories = _Ration(LINES_PER_S, LINES_AT_ONCE), _Ration(STORIES_PER_S, STORIES_AT_ONCE)
-        self._stall_s, self._stall_matters_until_s = 0.0, -inf
+        self._lines = _Ration(LINES_PER_S, LINES_AT_ONCE)
+        self._stories = _Ration(STORIES_PER_S, STORIES_AT_ONCE)
+        self._stall_s = 0.0
+        self._stall_matters_until_s = -inf
         self.from_s = 0.0
         self.slow = self._logged_up_to = 0
         """Requests that were slow, and how many that had been at the last line."""
@@ -95,7 +101,8 @@ class Stories:
         if ended.to_s - ended.from_s >= self._slow_s:
             self.slow += 1
             if self._lines.take():
-                left_out, self._logged_up_to = self.slow - self._logged_up_to - 1, self.slow
+                left_out = self.slow - self._logged_up_to - 1
+                self._logged_up_to = self.slow
         if left_out is not None or (exported is not None and self._stories.take()):
             visit.service.tasks.spawn(self._tell(ended, exported, left_out), "find out where a request's time went")
 
@@ -107,7 +114,8 @@ class Stories:
             return answer
         story = await self._story(self._ended(visit, answer))
         if head.method == "GET" and answer.status == 200:
-            answer.headers, answer.body = PAGE + answer.headers[answer.headers.rindex("KV-Receipt:") :], b"{}"
+            answer.headers = PAGE + answer.headers[answer.headers.rindex("KV-Receipt:") :]
+            answer.body = b"{}"
         answer.body = msgspec.json.encode(msgspec.json.decode(answer.body) | {"trace": story})
         answer.headers += f"{HEADER}: true\r\n"
         return answer
@@ -127,7 +135,8 @@ class Stories:
     def _export(self, ended: _Ended) -> Exported | None:
         if self._exporter is None:
             return None
-        visit, head = ended.visit, ended.visit.head
+        visit = ended.visit
+        head = ended.visit.head
         path = shown_path(head)
         route = re.sub(r"^(/v1/\w+/).+", r"\1{key}" if _key_of(visit) else r"\1{name}", path)
         attributes = {
@@ -151,7 +160,8 @@ class Stories:
             _log(ended.visit, story, left_out)
 
     async def _story(self, ended: _Ended) -> Story:
-        (visit, status, from_s, to_s), head = ended, ended.visit.head
+        (visit, status, from_s, to_s) = ended
+        head = ended.visit.head
         began_s = min(to_s, visit.started_s + visit.at_door_s) if visit.at_door_s >= NOTICED_S else visit.started_s
         door = {"unread in the socket": (from_s, visit.started_s), "body or token awaited": (visit.started_s, began_s)}
         spans = (
@@ -167,13 +177,16 @@ class _Ration:
     """A token bucket."""
 
     def __init__(self, per_s: float, at_once: float) -> None:
-        self._per_s, self._at_once = per_s, at_once
-        self._left, self._counted_s = at_once, monotonic()
+        self._per_s = per_s
+        self._at_once = at_once
+        self._left = at_once
+        self._counted_s = monotonic()
 
     def take(self) -> bool:
         now_s = monotonic()
         left = min(self._at_once, self._left + (now_s - self._counted_s) * self._per_s)
-        self._left, self._counted_s = left - 1 if left >= 1 else left, now_s
+        self._left = left - 1 if left >= 1 else left
+        self._counted_s = now_s
         return left >= 1
 
 
@@ -203,7 +216,9 @@ def _key_of(visit: Visit) -> bytes | None:
 
 def _keys_of(visit: Visit) -> Keys:
     """All that it has worked on, with the registers of its locks, its transactions and its Idempotency-Key."""
-    name, path, keys = getattr(visit, "name", None), visit.head.raw_path, set(visit.keys)
+    name = getattr(visit, "name", None)
+    path = visit.head.raw_path
+    keys = set(visit.keys)
     if path.startswith((LISTING, COUNT)) and name is None:
         return None
     if isinstance(name, str):

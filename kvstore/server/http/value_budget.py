@@ -42,7 +42,8 @@ WAIT_SHARE = 0.7
 """The share of its timeout that a request may spend in the queue."""
 LOOKUP_SHARE = 0.25
 """The share of its timeout that a request may spend to look up sizes."""
-SEND_CHECKS, SEND_CHECK_S = 100, 0.01
+SEND_CHECKS = 100
+SEND_CHECK_S = 0.01
 NO_WAIT_S = 0.01
 """A shorter wait is not taken off the timeout."""
 
@@ -54,8 +55,10 @@ class ValueBudget:
     """The budget of one node. A reservation is released when its request ends, or makes another reservation."""
 
     def __init__(self, backend: Backend, value_bytes_max: int) -> None:
-        self._backend, self._value_bytes_max = backend, value_bytes_max
-        self._pool, self._assumed = BytePool(BUDGET_BYTES), BytePool(ASSUMED_BYTES)
+        self._backend = backend
+        self._value_bytes_max = value_bytes_max
+        self._pool = BytePool(BUDGET_BYTES)
+        self._assumed = BytePool(ASSUMED_BYTES)
 
     def try_reserve(self, visit: Visit, key: bytes, sent: int = 0) -> bool:
         """Reserve for a request on one key if that needs no wait. Return whether the request may start."""
@@ -90,7 +93,8 @@ class ValueBudget:
 
     async def reserve_transaction(self, visit: Visit, edits: Edits, once: Once | None) -> tuple[Failed | None, float]:
         """Reserve for a transaction. Return the edit that exceeds a size limit, if any, and the seconds left."""
-        began_s, sent = monotonic(), bytes_sent(edit for _, edit in edits)
+        began_s = monotonic()
+        sent = bytes_sent(edit for _, edit in edits)
         if once is not None and any(edit.action == Get() or getattr(edit.action, "tells_old", 0) for _, edit in edits):
             # A retry loads the values that were recorded with the first response, even if the keys are gone by now.
             record = once.register(min(key for key, _ in edits), visit.service.view.topology.partitions)
@@ -128,7 +132,9 @@ class ValueBudget:
 
     async def _sizes(self, visit: Visit, keys: Iterable[bytes], *, quorum: bool = False) -> Sizes:
         """Return the bytes that replicas load for each key. For `quorum`, see ValueSizes.look_up."""
-        known_size, sizes, unknown = self._backend.known_size, {}, []
+        known_size = self._backend.known_size
+        sizes = {}
+        unknown = []
         for key in keys:
             sizes[key] = size = None if quorum else known_size(key)
             if size is None:
@@ -140,7 +146,8 @@ class ValueBudget:
 
     async def _live_sizes(self, visit: Visit, keys: Collection[bytes], began_s: float) -> Sizes:
         """Return the sizes that a refusal may rest on: a majority confirms them, and expired values do not count."""
-        sizes, service = dict.fromkeys(keys, 0), visit.service
+        sizes = dict.fromkeys(keys, 0)
+        service = visit.service
         for key, entry in (await self._look_up(visit, keys, quorum=True)).items():
             if not (is_intent(entry.record) or entry.record.is_expired(service.wall_ms())):
                 sizes[key] = entry.size
@@ -177,7 +184,8 @@ def release_when_sent(
 
 
 def _left_s(visit: Visit, began_s: float) -> float:
-    timeout_s, waited_s = visit.choice.timeout_s, monotonic() - began_s
+    timeout_s = visit.choice.timeout_s
+    waited_s = monotonic() - began_s
     return timeout_s if waited_s < NO_WAIT_S else max(timeout_s - waited_s, (1 - WAIT_SHARE) * timeout_s)
 
 

@@ -15,7 +15,8 @@ MMAP_THRESHOLD_BYTES = 128 << 10
 """A larger block gets pages of its own."""
 TRIM_THRESHOLD_BYTES = 8 << 20
 """A heap keeps this much free memory at its end, so that small requests do not make it shrink and grow."""
-_M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3
+_M_TRIM_THRESHOLD = -1
+_M_MMAP_THRESHOLD = -3
 
 
 def return_large_blocks() -> None:

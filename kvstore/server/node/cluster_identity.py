@@ -101,8 +101,10 @@ def _is_started_elsewhere(name: str, known: Topology, told: Addresses, is_copy: 
     Any other difference may be another way to write the same addresses, so the node starts with the members that it
     has stored. That is safe even for a copy: peers admit only the process that answers at the address they know.
     """
-    own, (host, port) = known.by_name[name], told[name]
-    stored, given = Address(own.peer_host, own.peer_port), Address(host, port)
+    own = known.by_name[name]
+    (host, port) = told[name]
+    stored = Address(own.peer_host, own.peer_port)
+    given = Address(host, port)
     if len(known.members) == 1 or stored == given:
         return False
     is_same_socket = stored.port == given.port and stored.is_loopback and given.is_loopback
@@ -203,7 +205,8 @@ async def _is_whole(engine: Engine, partitions: int) -> bool:
 
 async def _keep_hints_for(topology: Topology, engine: Engine, batch: Batch) -> None:
     """Hints for members that the new cluster has not go, unless others are to have them, too."""
-    number, is_complete = 0, False
+    number = 0
+    is_complete = False
     while not is_complete:
         page = await engine.hints(number, HINTS_AT_ONCE, 1 << 24)
         for number, hint in page.hints.items():

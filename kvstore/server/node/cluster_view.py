@@ -32,11 +32,17 @@ class NodeView:
         is_draining: Callable[[], bool],
     ) -> None:
         self._why_outside = standing.why_outside
-        self._membership, self._cluster, self._transport = standing.membership, cluster, transport
-        self._clock, self._is_draining = transport.home.clock, is_draining
-        self.slot, self.node_name, self.cluster_name = cluster.slot, config.name, config.cluster_name
+        self._membership = standing.membership
+        self._cluster = cluster
+        self._transport = transport
+        self._clock = transport.home.clock
+        self._is_draining = is_draining
+        self.slot = cluster.slot
+        self.node_name = config.name
+        self.cluster_name = config.cluster_name
         self._met_by_s = float("inf")
-        self._offers_ids, self._offer_checked_ms = False, 0
+        self._offers_ids = False
+        self._offer_checked_ms = 0
 
     def has_started(self) -> None:
         """From now on the node meets its peers."""
@@ -122,8 +128,10 @@ class NodeView:
     @property
     def convergence(self) -> dict[str, object]:
         """See ClusterView."""
-        cluster, ledger = self._cluster, self._cluster.anti_entropy.ledger
-        standing, last_s = ledger.standing(), ledger.last_round_s
+        cluster = self._cluster
+        ledger = self._cluster.anti_entropy.ledger
+        standing = ledger.standing()
+        last_s = ledger.last_round_s
         return {
             "unfit": self._against_this_node(),
             "hints": len(cluster.hints),

@@ -13,8 +13,12 @@ import struct
 import sys
 from pathlib import Path
 
-_AT_FDCWD, _STATX_BTIME = -100, 0x800  # linux/stat.h
-_MASK_AT, _BTIME_AT, _STATX_BYTES = 0, 80, 256
+# linux/stat.h
+_AT_FDCWD = -100
+_STATX_BTIME = 0x800
+_MASK_AT = 0
+_BTIME_AT = 80
+_STATX_BYTES = 256
 
 
 def born_at(path: Path) -> str:

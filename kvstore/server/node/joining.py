@@ -27,13 +27,16 @@ class Joining:
     """Of one node that is new, or has left."""
 
     def __init__(self, config: NodeConfig, identity: Callable[[], Identity], tls: Tls | None) -> None:
-        self._config, self._identity, self._tls = config, identity, tls
+        self._config = config
+        self._identity = identity
+        self._tls = tls
         self.state = "it has not reached a member yet"
         """How that goes, in words."""
 
     async def admitted(self, known: Topology | None) -> Topology:
         """The first topology that has this node as a member. known: one that has it no longer."""
-        config, own = self._config, self._config.reached_at
+        config = self._config
+        own = self._config.reached_at
         while True:
             told = await self.ask(peers_of(known), waits_at=own) if known is not None else "nobody is known"
             if isinstance(told, str) and config.join:
@@ -41,7 +44,8 @@ class Joining:
             if isinstance(told, str):
                 self._say(f"it reaches no member ({told})")
             elif known is None or told.epoch >= known.epoch:
-                known, member = told, told.by_name.get(config.name)
+                known = told
+                member = told.by_name.get(config.name)
                 if member is None:
                     self._say(f"it waits to be admitted: `kvstore cluster join {config.name}`, then `commit`")
                 elif member.peer.lower() == str(own).lower():
@@ -66,7 +70,8 @@ class Joining:
 
     async def ask(self, peers: Iterable[Address], waits_at: Address | None = None) -> Topology | str:
         """The newest topology of the members at these addresses, or why none of them tells."""
-        config, own = self._config, None if waits_at is None else (waits_at.host, waits_at.port)
+        config = self._config
+        own = None if waits_at is None else (waits_at.host, waits_at.port)
         asked = [peer for peer in peers if peer != config.reached_at]
         knocks = (
             knock(peer.host, peer.port, self._identity(), config.cluster_secret, own, self._tls) for peer in asked

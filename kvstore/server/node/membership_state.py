@@ -35,8 +35,13 @@ class Standing:
     def __init__(
         self, config: NodeConfig, engine: Engine, commits: GroupCommit, tasks: Tasks, tls: Tls | None = None
     ) -> None:
-        self._config, self._engine, self._commits, self._tasks = config, engine, commits, tasks
-        self._run, self._tls, self._joining = secrets.token_hex(8), tls, Joining(config, self.identity, tls)
+        self._config = config
+        self._engine = engine
+        self._commits = commits
+        self._tasks = tasks
+        self._run = secrets.token_hex(8)
+        self._tls = tls
+        self._joining = Joining(config, self.identity, tls)
         self._ownership = {MEMBER: config.name.encode(), CLUSTER: config.cluster_name.encode()}
         self._waiting: asyncio.Task[None] | None = None
         self.is_serving = False
@@ -46,12 +51,14 @@ class Standing:
 
     async def find(self, place: str, now_ms: int, admitted_to: Topology | None) -> None:
         """By its folder, else by its settings. admitted_to: the admission of its last start. Raises FolderUnusable."""
-        config, engine = self._config, self._engine
+        config = self._config
+        engine = self._engine
         if admitted_to is not None:
             facts = facts_of_admission(admitted_to, admitted_to.by_name[config.name].slot)
             await engine.write(Batch(facts=self._ownership | facts))
         known = await known_topology(config, engine, place, now_ms, self._ask_members)
-        self.is_joining, self.is_founding = known is None and bool(config.join), known is None and not config.join
+        self.is_joining = known is None and bool(config.join)
+        self.is_founding = known is None and not config.join
         topology, unheard = self._first() if known is None else (known, set())
         self.membership = Membership(topology, unheard=unheard, on_formed=self._note)
         self.slot = int(engine.facts.get(SLOT) or topology.by_name[config.name].slot)
@@ -69,7 +76,8 @@ class Standing:
             return Topology(config.cluster_name, FORMING, alone, config.replicas, config.partitions), {config.name}
         zones = {member.name: member.zone for member in config.members} | {config.name: config.zone}
         addresses = {member.name: (member.host, member.port) for member in config.members}
-        name, is_of_copies = config.cluster_name, config.new_cluster
+        name = config.cluster_name
+        is_of_copies = config.new_cluster
         topology = form(name, addresses, zones, config.replicas, config.partitions, is_of_copies=is_of_copies)
         return topology, {name for name, zone in zones.items() if config.zone and not zone}
 
@@ -93,7 +101,8 @@ class Standing:
 
     def identity(self, topology: Topology | None = None) -> Identity:
         """How it introduces itself."""
-        config, topology = self._config, topology or self.topology()
+        config = self._config
+        topology = topology or self.topology()
         return Identity(
             MOVING_PROTOCOL if topology.is_changed else PROTOCOL_VERSION,
             topology.cluster_id,

@@ -26,7 +26,10 @@ class Measures:
     def __init__(
         self, cluster: ClusterNode, engine: Engine, commits: GroupCommit, topology: Callable[[], Topology], clock: Clock
     ) -> None:
-        self._cluster, self._engine, self._commits, self._topology = cluster, engine, commits, topology
+        self._cluster = cluster
+        self._engine = engine
+        self._commits = commits
+        self._topology = topology
         self._clock = clock
 
     def register(self, metrics: Metrics) -> None:
@@ -36,9 +39,14 @@ class Measures:
 
     def _register_gauges(self, metrics: Metrics) -> None:
         gauge = metrics.gauge
-        cluster, states, wall_watch = self._cluster, self._cluster.replica.states, self._cluster.wall_watch
-        disk, hints, merge_back = cluster.disk_watch, cluster.hints, cluster.merge_back
-        standing, held_back = cluster.anti_entropy.ledger.standing, cluster.floors.held_back_by
+        cluster = self._cluster
+        states = self._cluster.replica.states
+        wall_watch = self._cluster.wall_watch
+        disk = cluster.disk_watch
+        hints = cluster.hints
+        merge_back = cluster.merge_back
+        standing = cluster.anti_entropy.ledger.standing
+        held_back = cluster.floors.held_back_by
         gauge("kvstore_epoch", "Number of the topology", lambda: self._topology().epoch)
         gauge("kvstore_partitions_moving", "Of a change of members", lambda: len(self._topology().moving))
         gauge("kvstore_commits_backlog_rows", "Rows not yet durable", lambda: self._commits.backlog)
@@ -71,7 +79,9 @@ class Measures:
 
     def _register_counters(self, metrics: Metrics) -> None:
         counter = metrics.counter
-        cluster, hints, totals = self._cluster, self._cluster.hints, self._cluster.anti_entropy.ledger.totals
+        cluster = self._cluster
+        hints = self._cluster.hints
+        totals = self._cluster.anti_entropy.ledger.totals
         counter("kvstore_commits", "Transactions of this folder", lambda: self._engine.commit_sequence)
         counter("kvstore_handed_over", "Changes of which a peer is primary", lambda: cluster.coordinator.forwarded)
         counter("kvstore_transactions_resolved", "Ended for their coordinator", lambda: cluster.transactions.resolved)

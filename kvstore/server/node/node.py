@@ -75,7 +75,8 @@ from kvstore.storage.sqlite.engine import SqliteEngine
 EXIT_FAILED = 1
 GC_OBJECTS = 50_000
 """Objects between two looks of the cycle collector: some a second under full load, each a few milliseconds."""
-SHUT_S, SHUT_STEP_S = 0.5, 0.005
+SHUT_S = 0.5
+SHUT_STEP_S = 0.005
 """How long at most a member that returns opens no HTTP port, until it is ready: whose connection is refused asks
 another node, while a 503 is an error to him."""
 log = structlog.get_logger()
@@ -86,7 +87,9 @@ class Node:
 
     def __init__(self, config: NodeConfig, addresses: ListenAddresses, admitted_to: Topology | None = None) -> None:
         """admitted_to: what the node that ran on this folder a moment ago was told; see Standing.admission."""
-        self._config, self._addresses, self._admitted_to = config, addresses, admitted_to
+        self._config = config
+        self._addresses = addresses
+        self._admitted_to = admitted_to
         self._clock = _clock()
         self._random = SystemRandom()  # nonces and the marks of this run are among what it is asked for
         self._tasks = Tasks()
@@ -179,7 +182,8 @@ class Node:
         log.info("serving", http=str(config.http), peer=str(config.peer), epoch=topology.epoch, data=str(config.data))
 
     def _measure(self) -> None:
-        cluster, topology = self._cluster, self.standing.topology
+        cluster = self._cluster
+        topology = self.standing.topology
         vitals = Vitals(cluster, self._commits, self.metrics, topology)
         self._commits.timed = vitals.commit_timer
         cluster.measure_by(vitals.heard, vitals.figures)

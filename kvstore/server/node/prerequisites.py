@@ -49,7 +49,8 @@ async def wait_for_prerequisites(config: NodeConfig) -> ListenAddresses:
 
 async def _retry(attempt: Callable[[], Awaitable[T]]) -> T:
     now_s = asyncio.get_running_loop().time
-    logged, remind_at_s = "", 0.0
+    logged = ""
+    remind_at_s = 0.0
     while True:
         try:
             return await attempt()

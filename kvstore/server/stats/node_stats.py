@@ -22,7 +22,8 @@ PULSES_S = (0.017, 0.041, 0.023, 0.037, 0.029)
 """Uneven, so that no throttle keeps step with them."""
 PROBED = "disk_probed"
 """The fact that is written only to time the disk."""
-PROBES, PROBING_S = 5, 0.4
+PROBES = 5
+PROBING_S = 0.4
 """So many commits make a median; so long an answer waits for them."""
 
 
@@ -59,9 +60,14 @@ class Vitals:
     def __init__(
         self, cluster: ClusterNode, commits: GroupCommit, metrics: Metrics, topology: Callable[[], Topology]
     ) -> None:
-        self._cluster, self._commits, self._metrics, self._topology = cluster, commits, metrics, topology
+        self._cluster = cluster
+        self._commits = commits
+        self._metrics = metrics
+        self._topology = topology
         self._now_s = now_s = cluster.context.clock.monotonic_s
-        self._lags, self._stalls, self._commit_times = Samples(now_s), Samples(now_s), Samples(now_s)
+        self._lags = Samples(now_s)
+        self._stalls = Samples(now_s)
+        self._commit_times = Samples(now_s)
         self._round_trips: defaultdict[int, Samples] = defaultdict(lambda: Samples(now_s))
         self.commit_timer = CommitTimer(now_s, self._commit_times, metrics)
         self._counts = deque([self._count()], maxlen=WINDOW_S + 1)
@@ -71,7 +77,8 @@ class Vitals:
     async def run(self) -> None:
         """Takes the pulse, for ever. A timer that is later than the process's own work explains was kept waiting."""
         for pause_s in cycle(PULSES_S):
-            due_s, cpu_s = self._now_s() + pause_s, time.process_time()
+            due_s = self._now_s() + pause_s
+            cpu_s = time.process_time()
             await asyncio.sleep(pause_s)
             late_s = max(0.0, self._now_s() - due_s)
             stalled_s = max(0.0, late_s - (time.process_time() - cpu_s))
@@ -93,7 +100,8 @@ class Vitals:
     async def figures(self) -> Figures:
         """As they are now; takes PROBING_S at most."""
         await self._probe_disk()
-        first, last = self._counts[0], self._count()
+        first = self._counts[0]
+        last = self._count()
         window_s = last.at_s - first.at_s
         total, requests = traffic(first.requests, last.requests, window_s)
         return Figures(
@@ -120,7 +128,8 @@ class Vitals:
 
     def _commit(self) -> Times | None:
         """A commit that hangs counts with what it has taken so far."""
-        times, since_s = self._commit_times.times(), self.commit_timer.since_s
+        times = self._commit_times.times()
+        since_s = self.commit_timer.since_s
         if since_s is None or self._commit_times.within(NOW_S / 2):
             return times
         so_far_ms = in_ms(self._now_s() - since_s)

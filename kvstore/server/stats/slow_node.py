@@ -15,9 +15,11 @@ from kvstore.server.stats.windows import NOW_S
 
 FACTOR = 3
 """So many times worse than the others is slow; what all suffer alike is the pace of their machines."""
-NOTICED_MS, ALWAYS_MS = 20, 400
+NOTICED_MS = 20
+ALWAYS_MS = 400
 """Less is never slow; more is slow whatever the others do."""
-STALLED_NOTICED, STALLED_ALWAYS = 0.1, 0.7
+STALLED_NOTICED = 0.1
+STALLED_ALWAYS = 0.7
 """The same of the share of the time that a process is kept waiting. It sleeps through about half of short stops."""
 STALLED_PAUSED = 0.3
 """So much counts even as one stop, which no percentile shows; the heartbeats that it held up look like a slow link."""
@@ -76,7 +78,8 @@ def _links(told: Mapping[str, Figures], zones: Mapping[str, str]) -> Iterator[Sl
 
     blamed = set()
     for name in told:
-        own, others = [pair for pair in links if name in pair], [ms for pair, ms in links.items() if name not in pair]
+        own = [pair for pair in links if name in pair]
+        others = [ms for pair, ms in links.items() if name not in pair]
         if len(own) > 1 and all(is_slow(pair, others) for pair in own):
             blamed.add(name)
             taken = _beside(min(links[pair] for pair in own), others)

@@ -50,7 +50,8 @@ def traffic(
     errors: defaultdict[tuple[str, str], int] = defaultdict(int)
     for key, series in after.items():
         method, level, status = key
-        new, is_error = series - before.get(key, Series()), status >= HTTPStatus.INTERNAL_SERVER_ERROR
+        new = series - before.get(key, Series())
+        is_error = status >= HTTPStatus.INTERNAL_SERVER_ERROR
         is_onlooker = method in ("GET", "HEAD") and not level  # probes, scrapes, this very question
         if new.count and not is_onlooker:
             for row in (total, (method.lower() if level else "other", level)):

@@ -51,7 +51,8 @@ def load(files: TlsFiles) -> Credentials:
         fault = pem.out_of_date(chain[0]) or why_not_of_node(chain[0], files.node)
         is_early = now < chain[0].not_valid_before_utc
     except pem.MALFORMED as error:
-        fault, is_early = f"is malformed ({error}): have it made anew", False
+        fault = f"is malformed ({error}): have it made anew"
+        is_early = False
     if fault:
         raise (NotYetValid if is_early else ValueError)(f"the certificate in {files.cert} {fault}")
     authorities = pem.read_certificates(files.ca) if files.ca else []
@@ -59,7 +60,8 @@ def load(files: TlsFiles) -> Credentials:
         early = [one for one in authorities if now < one.not_valid_before_utc]
         fault = pem.out_of_date((early or authorities)[0])
         raise (NotYetValid if early else ValueError)(f"the authority in {files.ca} {fault}")
-    own, trusted = pem.key_pem(key) + pem.certificates_pem(*chain), pem.certificates_pem(*authorities)
+    own = pem.key_pem(key) + pem.certificates_pem(*chain)
+    trusted = pem.certificates_pem(*authorities)
     try:
         listening = _context(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), own, trusted)
         dialling = _context(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), own, trusted)
@@ -112,7 +114,8 @@ def _context(context: ssl.SSLContext, own: bytes, trusted: bytes) -> ssl.SSLCont
 
 def _shake_hands(dialling: ssl.SSLContext, listening: ssl.SSLContext) -> None:
     """With itself, in memory: raises what a peer that trusts the same would."""
-    there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
+    there = ssl.MemoryBIO()
+    back = ssl.MemoryBIO()
     for end in (dialling.wrap_bio(back, there), listening.wrap_bio(there, back, server_side=True)) * 3:
         with suppress(ssl.SSLWantReadError):
             end.do_handshake()

@@ -7,7 +7,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-HTTP, PEER = "http", "peer"
+HTTP = "http"
+PEER = "peer"
 FLAGS = {HTTP: "HTTPS (--tls-cert, --tls-key, --tls-client-ca)", PEER: "TLS between nodes (--peer-tls-ca)"}
 """What a fault in a port's files is told under."""
 
@@ -30,10 +31,13 @@ class TlsFiles:
 
 def files_by_port(setting: Callable[[str], Any]) -> dict[str, TlsFiles]:
     """Of the ports that have TLS. A key that has no file of its own is in that of its certificate."""
-    cert, key, ports = setting("tls_cert"), setting("tls_key"), {}
+    cert = setting("tls_cert")
+    key = setting("tls_key")
+    ports = {}
     if cert:
         ports[HTTP] = TlsFiles(cert, key or cert, setting("tls_client_ca"))
-    cert, key = setting("peer_tls_cert") or cert, setting("peer_tls_key") or key
+    cert = setting("peer_tls_cert") or cert
+    key = setting("peer_tls_key") or key
     if cert and setting("peer_tls_ca"):
         ports[PEER] = TlsFiles(cert, key or cert, setting("peer_tls_ca"), setting("name"))
     return ports

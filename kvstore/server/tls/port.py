@@ -23,7 +23,8 @@ LOOK_EVERY_S = 0.5
 """Files are taken up when two looks have found the same: whoever writes them is through by then."""
 GRACE_LOOKS = 6
 """For so long a connection outlives its certificate: a node that has a new one calls anew meanwhile."""
-QUIET_S, LOG_LINES_MAX = 10.0, 20
+QUIET_S = 10.0
+LOG_LINES_MAX = 20
 """In that time each host's failure of one kind is logged once, and so many in all."""
 OWN_EXPIRED = Failure(EXPIRED.label, "this node's own certificate has expired; renew it")
 log = structlog.get_logger()
@@ -44,11 +45,14 @@ class PortTls:
     """The Tls of cluster/link/tls.py. Raises as credentials.load does."""
 
     def __init__(self, port: str, files: TlsFiles, allows_plaintext: bool) -> None:
-        self._port, self._files, self.allows_plaintext = port, files, allows_plaintext
+        self._port = port
+        self._files = files
+        self.allows_plaintext = allows_plaintext
         self._taken = self._seen = self._contents()
         self._credentials = load(files)
         self._shown: dict[TlsLayer, _Shown] = {}
-        self._refused, self._is_expired = "", False
+        self._refused = ""
+        self._is_expired = False
         self._logged: set[tuple[str, Failure]] = set()
         self.failures = Counter({EXPIRED.label: 0, UNKNOWN_AUTHORITY.label: 0})
 
@@ -121,7 +125,8 @@ class PortTls:
             await asyncio.sleep(LOOK_EVERY_S)
             await self._follow_files()
             now = datetime.now(UTC)
-            was_expired, self._is_expired = self._is_expired, now > self.expires
+            was_expired = self._is_expired
+            self._is_expired = now > self.expires
             if self._is_expired and not was_expired:
                 log.error("this node's certificate has expired, or its authority; replace the file",
                           port=self._port, file=str(self._files.cert))  # fmt: skip
@@ -135,12 +140,14 @@ class PortTls:
 
     async def _follow_files(self) -> None:
         """What was refused is tried again: it may have become valid."""
-        before, self._seen = self._seen, await asyncio.to_thread(self._contents)
+        before = self._seen
+        self._seen = await asyncio.to_thread(self._contents)
         if self._seen != before:
             self._refused = ""
         elif self._seen != self._taken:
             try:
-                self._credentials, self._taken = await asyncio.to_thread(load, self._files), self._seen
+                self._credentials = await asyncio.to_thread(load, self._files)
+                self._taken = self._seen
                 log.info("certificates were reloaded", port=self._port, expires=self.expires.isoformat())
             except ValueError as fault:
                 if str(fault) != self._refused:

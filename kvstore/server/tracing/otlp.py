@@ -39,7 +39,8 @@ class Exporter:
     def __init__(self, endpoint: str, node: str) -> None:
         """endpoint: empty where OTEL_EXPORTER_OTLP_* say it. Raises ValueError for a variable that can't be used."""
         sdk_log = logging.getLogger("opentelemetry")
-        sdk_log.handlers, sdk_log.propagate = [_Complaints()], False
+        sdk_log.handlers = [_Complaints()]
+        sdk_log.propagate = False
         protocol = os.environ.get("OTEL_EXPORTER_OTLP_TRACES_PROTOCOL") or os.environ.get("OTEL_EXPORTER_OTLP_PROTOCOL")
         if protocol and protocol != "http/protobuf":
             log.warning("spans are sent as http/protobuf only; collectors take that on port 4318", asked_for=protocol)
@@ -54,7 +55,8 @@ class Exporter:
     ) -> Exported | None:
         """Sends the span of a request that has just ended, below its `traceparent`; None where it is not sampled."""
         end_ns = time.time_ns()
-        start_ns, parent = end_ns - int(took_s * 1e9), TraceContextTextMapPropagator().extract(headers)
+        start_ns = end_ns - int(took_s * 1e9)
+        parent = TraceContextTextMapPropagator().extract(headers)
         span = self._tracer.start_span(name, parent, trace.SpanKind.SERVER, attributes, start_time=start_ns)
         if not span.is_recording():
             return None
@@ -75,7 +77,9 @@ class Exported:
     """A span that was sent, of a request that came at zero_ns."""
 
     def __init__(self, tracer: trace.Tracer, span: trace.Span, zero_ns: int) -> None:
-        self._tracer, self._span, self._zero_ns = tracer, span, zero_ns
+        self._tracer = tracer
+        self._span = span
+        self._zero_ns = zero_ns
 
     def add(self, spans: tuple[Span, ...]) -> None:
         """Sends these as its children."""

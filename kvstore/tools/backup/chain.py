@@ -90,7 +90,8 @@ async def differences(before: Iterator[Entry], now: AsyncIterator[Entry]) -> Asy
         while old is not None and old.key <= entry.key:
             if old.key < entry.key:
                 yield Entry(old.key)
-            is_same, old = old == entry, next(before, None)
+            is_same = old == entry
+            old = next(before, None)
         if not is_same:
             yield entry
     while old is not None:

@@ -27,8 +27,11 @@ from kvstore.tools.backup import file_locks
 
 KIND = b"kvstore backup "
 MAGIC = KIND + b"1\n"
-SUFFIX, PARTIAL = ".kvbackup", ".partial"
-FRAME_BYTES, FRAME_BYTES_MAX, ENTRY_BYTES = 1 << 20, 64 << 20, 64
+SUFFIX = ".kvbackup"
+PARTIAL = ".partial"
+FRAME_BYTES = 1 << 20
+FRAME_BYTES_MAX = 64 << 20
+ENTRY_BYTES = 64
 """A frame ends with the entry that makes it larger than the first; each counts for the last beside key and value."""
 _LOCKS = state.lock_key("")
 
@@ -130,8 +133,11 @@ class Writer:
             raise BackupError(f"{path} is there already and is no backup; it was left alone: take another name")
         self._path = path.resolve()
         descriptor, name = _partial_for(self._path)
-        self._partial, self._file = Path(name), os.fdopen(descriptor, "wb")
-        self._digest, self._bytes, self.tail = sha256(), 0, Tail()
+        self._partial = Path(name)
+        self._file = os.fdopen(descriptor, "wb")
+        self._digest = sha256()
+        self._bytes = 0
+        self.tail = Tail()
         self._entries: list[Entry] = []
         self._file.write(MAGIC)
         self._write(head)
@@ -152,7 +158,8 @@ class Writer:
         self._bytes += size_of(entry)
         if self._bytes > FRAME_BYTES:
             self._write(self._entries)
-            self._entries, self._bytes = [], 0
+            self._entries = []
+            self._bytes = 0
 
     def finish(self, on_checked: OnProgress = lambda share: None) -> Backup:
         """Makes it durable, and reads it back first. Raises Damaged."""
@@ -179,11 +186,13 @@ class Backup:
     """One that is read. All of it raises OSError and Damaged."""
 
     def __init__(self, path: Path) -> None:
-        self.path, self.size = path, path.stat().st_size
+        self.path = path
+        self.size = path.stat().st_size
         head, _ = next(self._frames(), (None, 0))
         if not isinstance(head, Head):
             raise self._damaged("it is cut short")
-        self.head, self.tail = head, Tail()
+        self.head = head
+        self.tail = Tail()
         """The second is known once all entries were read."""
 
     def check(self, on_progress: OnProgress) -> None:

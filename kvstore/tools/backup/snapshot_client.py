@@ -22,7 +22,9 @@ from kvstore.errors import KvstoreError
 from kvstore.tools.backup.chain import entries_of
 from kvstore.tools.backup.file import FRAME_BYTES, Backup, OnProgress, size_of
 
-BEGIN_S, STEP_S, DROP_S = 10.0, 60.0, 2.0
+BEGIN_S = 10.0
+STEP_S = 60.0
+DROP_S = 2.0
 """How long a request is tried. What has begun is worth waiting for a restart."""
 PARTS_AT_ONCE = 3
 T = TypeVar("T")
@@ -49,14 +51,16 @@ class Reading:
 
     async def entries(self, on_progress: OnProgress) -> AsyncIterator[Entry]:
         """In the order of their keys. The share is an estimate."""
-        settling, passed = Settling(self.snapshot.moment_ms), 0
+        settling = Settling(self.snapshot.moment_ms)
+        passed = 0
         after: bytes | None = b""
         while after is not None:
             page = await _post(self._nodes, self._path, {"after": after}, Page, STEP_S)
             for entry in settling.settled(page.entries):
                 yield entry
             self.lacks.update(page.lacks)
-            after, passed = page.next, passed + page.values
+            after = page.next
+            passed = passed + page.values
             on_progress(1 if after is None else min(0.99, passed / max(self.snapshot.values, 1)))
 
 
@@ -84,13 +88,15 @@ async def accept_partial(nodes: Nodes) -> bool:
 
 
 def _parts(entries: Iterable[Entry]) -> Iterator[tuple[Entry, ...]]:
-    some, size = [], 0
+    some = []
+    size = 0
     for entry in entries:
         some.append(entry)
         size += size_of(entry)
         if size > FRAME_BYTES or len(some) == ENTRIES_MAX:
             yield tuple(some)
-            some, size = [], 0
+            some = []
+            size = 0
     yield tuple(some)
 
 

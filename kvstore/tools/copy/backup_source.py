@@ -25,11 +25,14 @@ class Saved:
     """The keys below a prefix, of a chain of backups."""
 
     def __init__(self, chain: Sequence[Backup], prefix: str) -> None:
-        self.chain, self.prefix = chain, prefix
+        self.chain = chain
+        self.prefix = prefix
 
     async def pages(self) -> Pages:
         """Without what has expired since."""
-        page, size, zero_s = [], 0, _zero_s()
+        page = []
+        size = 0
+        zero_s = _zero_s()
         for entry in self.entries():
             expires_s = entry.expires_at_ms / 1000 - zero_s if entry.expires_at_ms else inf
             if entry.is_value and expires_s > monotonic():
@@ -37,7 +40,8 @@ class Saved:
                 size += size_of(entry)
             if size > FRAME_BYTES:
                 yield page
-                page, size = [], 0
+                page = []
+                size = 0
         if page:
             yield page
 
@@ -67,7 +71,8 @@ def merge(source: Saved, path: Path) -> Backup:
 
 async def save(source: Side, path: Path, report: Report) -> Backup:
     """Of a store that has no snapshots: each page is of its own moment."""
-    now_ms, zero_s = SystemClock().wall_ms(), _zero_s()
+    now_ms = SystemClock().wall_ms()
+    zero_s = _zero_s()
     version = ballot_of(now_ms, 0, 0)
     with Writer(path, Head(secrets.token_hex(16), now_ms)) as writer:
         async for page in source.pages():

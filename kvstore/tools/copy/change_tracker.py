@@ -16,7 +16,8 @@ from kvstore.cluster.runtime.tasks import Tasks, until
 from kvstore.errors import ReadTimedOut
 from kvstore.tools.copy.endpoint import MAY_PASS, NO_PROBE, PAUSE_S, Side, is_probe
 
-BYTES_MAX, KEY_BYTES = 128 << 20, 100
+BYTES_MAX = 128 << 20
+KEY_BYTES = 100
 """Of the keys that wait, each counted with the second beside its length: about a million."""
 
 
@@ -24,10 +25,13 @@ class Changed:
     """From when it is entered; an async context manager. Raises KvstoreError."""
 
     def __init__(self, source: Side) -> None:
-        self._source, self._tasks = source, Tasks()
+        self._source = source
+        self._tasks = Tasks()
         self._keys: set[str] = set()
         self._probes: set[str] = set()
-        self._bytes, self._id, self._is_current = 0, "", False
+        self._bytes = 0
+        self._id = ""
+        self._is_current = False
         self._failure: Exception | None = None
         self.has_gap = False
         """Others may have changed, too. Who begins to compare all keys sets it back."""
@@ -43,7 +47,9 @@ class Changed:
         """Those since the last call."""
         if self._failure:
             raise self._failure
-        keys, self._keys, self._bytes = self._keys, set(), 0
+        keys = self._keys
+        self._keys = set()
+        self._bytes = 0
         return keys
 
     async def drain(self) -> None:
@@ -93,6 +99,8 @@ class Changed:
             (self._probes if is_probe(key) else self._keys).add(key)
             self._bytes += KEY_BYTES + len(key)
         if news.is_reset or self._bytes > BYTES_MAX:
-            self._keys, self._bytes, self.has_gap = set(), 0, True
+            self._keys = set()
+            self._bytes = 0
+            self.has_gap = True
         self._id = news.id
         self._is_current |= news.is_current

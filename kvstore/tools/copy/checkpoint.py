@@ -19,8 +19,10 @@ from typing import IO
 
 from kvstore.tools.copy.pairs import Item
 
-MARK_BYTES, READ_BYTES = 8, 1 << 20
-MAGIC, VERSION = b"KVCOPYCP", 1
+MARK_BYTES = 8
+READ_BYTES = 1 << 20
+MAGIC = b"KVCOPYCP"
+VERSION = 1
 HEADER = MAGIC + b"%07d\n" % VERSION
 
 

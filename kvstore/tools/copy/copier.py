@@ -53,8 +53,11 @@ class Copier:
 
     def __init__(self, source: Listed, target: Side, ledger: Ledger, report: Report, *, deletes: bool) -> None:
         """deletes: whether the target's own keys go."""
-        self._source, self._ledger, self._deletes = source, ledger, deletes
-        self.target, self.report = target, report
+        self._source = source
+        self._ledger = ledger
+        self._deletes = deletes
+        self.target = target
+        self.report = report
         self._has_noted = False
         """Whether the ledger has, too, what the target had of the source before."""
 
@@ -80,7 +83,9 @@ class Copier:
         return self.report.written + self.report.deleted
 
     async def _pass(self, doing: str) -> int:
-        chunks, turn, found = self.differing(doing), asyncio.Lock(), Differences()
+        chunks = self.differing(doing)
+        turn = asyncio.Lock()
+        found = Differences()
 
         async def work(_: int) -> None:
             while True:
@@ -96,7 +101,8 @@ class Copier:
 
     async def differing(self, doing: str) -> AsyncIterator[list[Pair]]:
         """Of each chunk, what is to be written or deleted."""
-        report, kept = self.report, Differences()
+        report = self.report
+        kept = Differences()
         report.checked = 0
         async for pairs in walk(self._source, self.target, doing, report):
             report.checked += sum(pair.wanted is not None for pair in pairs)
@@ -106,7 +112,8 @@ class Copier:
             own = {item.key for item in unwanted} - self._ledger.among(unwanted)
             kept.add([pair for pair in pairs if pair.key in own])
             yield [pair for pair in pairs if pair.difference and pair.key not in own and pair.key not in report.refused]
-        report.kept, self._has_noted = kept, True
+        report.kept = kept
+        self._has_noted = True
 
     async def write(self, pairs: Sequence[Pair]) -> None:
         """Makes them in the target as they are wanted."""

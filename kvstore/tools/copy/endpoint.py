@@ -23,11 +23,13 @@ from kvstore.errors import KvstoreError
 from kvstore.tools.copy.pairs import Item, Pages, Pair
 from kvstore.values import Delete, Entry, Get, Put, Value
 
-TRY_S, PAUSE_S = 20.0, 0.2
+TRY_S = 20.0
+PAUSE_S = 0.2
 MAY_PASS = (errors.Unavailable, errors.NoNodeReachable, errors.OutcomeUnknown, errors.ReadFailed)
 REFUSALS = (errors.BadRequest, errors.NotAllowed)
 NO_PROBE = (*REFUSALS, errors.DiskFull)
-PROBE, PROBE_TTL_S = ".kvstore-copy-", 60
+PROBE = ".kvstore-copy-"
+PROBE_TTL_S = 60
 GLANCE_KEYS = 100
 EXPIRING_MAX = 200
 """Of one batch. Each may cost an engine a lease, and lasts longer by the time that it waits for that."""
@@ -40,7 +42,10 @@ class Side:
 
     def __init__(self, store: Store, prefix: str, patience_s: float, on_trouble: Callable[[Exception], None]) -> None:
         """patience_s: how long a step is tried. on_trouble is told why one is tried again."""
-        self.store, self.prefix, self.patience_s, self._on_trouble = store, prefix, patience_s, on_trouble
+        self.store = store
+        self.prefix = prefix
+        self.patience_s = patience_s
+        self._on_trouble = on_trouble
         self._terms = Terms("strong", timeout_s=min(TRY_S, patience_s))
         self._ttl_s_min = TTL_S_MIN
         """An engine tells its own when it refuses a shorter one."""
@@ -52,7 +57,9 @@ class Side:
 
     async def is_same_as(self, target: Side) -> bool:
         """Whether both are one store, under any names. Where they look alike, a probe in the target decides."""
-        before, there, after = await self.glance(), await target.glance(), await self.glance()
+        before = await self.glance()
+        there = await target.glance()
+        after = await self.glance()
         if before == after != there and not before & there:
             return False
         async with target.probe() as key:
@@ -70,7 +77,9 @@ class Side:
 
     async def count(self) -> int:
         """About how many keys it has: a strong count would cost as much as a pass."""
-        total, after, terms = 0, None, Terms("weak", timeout_s=TRY_S)
+        total = 0
+        after = None
+        terms = Terms("weak", timeout_s=TRY_S)
         while True:
             some, after = await self._patiently(partial(self.store.count_part, self.prefix, after, terms))
             total += some
@@ -79,7 +88,8 @@ class Side:
 
     async def pages(self) -> Pages:
         """All that it has. The next page is fetched while one is worked on."""
-        coming, is_last = asyncio.ensure_future(self._page(None)), False
+        coming = asyncio.ensure_future(self._page(None))
+        is_last = False
         try:
             while not is_last:
                 items, after = await coming
@@ -118,7 +128,8 @@ class Side:
         refused: dict[str, KvstoreError] = {}
 
         async def attempt() -> None:
-            some, ttl_s_min = [*_next_batch(left.values())], self._ttl_s_min
+            some = [*_next_batch(left.values())]
+            ttl_s_min = self._ttl_s_min
             results = await self._sent([_operation(pair, ttl_s_min) for pair in some])
             failed: list[KvstoreError] = []
             overtaken = []

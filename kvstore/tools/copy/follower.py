@@ -17,7 +17,8 @@ from kvstore.tools.copy.copier import BATCHES_AT_ONCE, Copier
 from kvstore.tools.copy.endpoint import Side
 from kvstore.tools.copy.pairs import CHUNK_BYTES, Pair
 
-KEYS_MIN, KEYS_MAX = 2, 500
+KEYS_MIN = 2
+KEYS_MAX = 500
 """That are read at once: as many as their values allow."""
 REST_S = 0.05
 CLOSE_S = 2.0
@@ -30,9 +31,12 @@ class Follower:
     """Raises what a Copier does."""
 
     def __init__(self, source: Side, copier: Copier) -> None:
-        self._source, self._copier, self._report = source, copier, copier.report
+        self._source = source
+        self._copier = copier
+        self._report = copier.report
         self._changed = Changed(source)
-        self._at_once, self._told_s = KEYS_MIN, inf
+        self._at_once = KEYS_MIN
+        self._told_s = inf
         self.has_caught_up = False
 
     def finish(self) -> None:
@@ -52,7 +56,8 @@ class Follower:
             await self._bring(changed.take())
 
     async def _follow(self) -> None:
-        report, began_s = self._report, monotonic()
+        report = self._report
+        began_s = monotonic()
         await self._bring(self._changed.take())
         behind_s = monotonic() - began_s
         if not self.has_caught_up and behind_s < CLOSE_S and not self._changed.has_gap:
@@ -66,7 +71,8 @@ class Follower:
 
     async def _compare(self) -> None:
         """All keys, and it follows meanwhile. Only after a gap does the result depend on it."""
-        is_needed, self._changed.has_gap = self._changed.has_gap, False
+        is_needed = self._changed.has_gap
+        self._changed.has_gap = False
         if is_needed:
             self.has_caught_up = False
             self._report.say("the source can't tell all that has changed; comparing every key")

@@ -73,7 +73,8 @@ class Pair(NamedTuple):
 
 async def side_by_side(source: Pages, target: Pages) -> AsyncGenerator[list[Pair]]:
     """Each key of either, in chunks that a batch can write. It holds one page of each."""
-    wanted, found = deque[Item](), deque[Item]()
+    wanted = deque[Item]()
+    found = deque[Item]()
     while True:
         for items, pages in ((wanted, source), (found, target)):
             if not items:
@@ -86,7 +87,8 @@ async def side_by_side(source: Pages, target: Pages) -> AsyncGenerator[list[Pair
 
 def _chunk(wanted: deque[Item], found: deque[Item]) -> list[Pair]:
     """Ends where a page does. A side that comes empty has no more."""
-    going, size = [items for items in (wanted, found) if items], 0
+    going = [items for items in (wanted, found) if items]
+    size = 0
     chunk: list[Pair] = []
     while all(going) and len(chunk) < OPERATIONS_MAX:
         size += going[0][0].size

@@ -88,7 +88,8 @@ class Layout:
         members = [
             f"{name}={peer}{zone and f'@{zone}'}" for name, peer, zone in zip(self.names(), peers, zones, strict=True)
         ]
-        plans, founders = [], self.nodes - self.guests
+        plans = []
+        founders = self.nodes - self.guests
         for index, name in enumerate(self.names()):
             is_guest = index >= founders
             options = {
@@ -172,13 +173,15 @@ class LocalCluster:
     async def wait_ready(self, names: Sequence[str] = (), within_s: float = READY_WITHIN_S) -> None:
         """Waits until these, or all, are ready. Raises ClusterFailed, saying who is not, and why; NodeEnded."""
         waiting = list(names or self.names)
-        end_s, told_s = time.monotonic() + within_s, time.monotonic()
+        end_s = time.monotonic() + within_s
+        told_s = time.monotonic()
         while waiting:
             for node in map(self.processes.__getitem__, waiting):
                 if node.pid is None:
                     how = f"{await node.ended()}{node.last_words()}"
                     raise NodeEnded(f"{node.plan.name} ended before it was ready: {how}")
-            name, now_s = waiting[0], time.monotonic()
+            name = waiting[0]
+            now_s = time.monotonic()
             if (reason := await self.processes[name].unready_because()) is None:
                 waiting.remove(name)
                 continue

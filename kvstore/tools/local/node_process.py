@@ -41,7 +41,8 @@ class NodeProcess:
     """One node's process, one life after another."""
 
     def __init__(self, plan: NodePlan) -> None:
-        self.plan, self.own = plan, OwnNode(plan.environment)
+        self.plan = plan
+        self.own = OwnNode(plan.environment)
         self.url = f"{'https' if self.own.setting('tls_cert') else 'http'}://{plan.http_host}:{plan.http_port}"
         self._log = plan.folder / "node.log"
         self._log_begins_at = 0
@@ -101,7 +102,8 @@ class NodeProcess:
             tls, headers = self.own.tls(), self.own.headers()
         except ValueError as fault:
             return 0, str(fault).encode()
-        host, port = self.plan.http_host, self.plan.http_port
+        host = self.plan.http_host
+        port = self.plan.http_port
         return await asyncio.to_thread(page_of, host, port, path, PROBE_TIMEOUT_S, tls, headers)
 
 

@@ -68,7 +68,8 @@ class OwnNode:
     """A node of this machine, by the variables that it is started with: its own files let in who may read them."""
 
     def __init__(self, environ: Mapping[str, str]) -> None:
-        self._environ, self._file = environ, {}
+        self._environ = environ
+        self._file = {}
         if config := bare(environ.get("KVSTORE_CONFIG", "")):
             with suppress(OSError, ValueError):  # the node says what is wrong with it
                 self._file = read_toml(Path(config).expanduser())

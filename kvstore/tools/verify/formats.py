@@ -143,7 +143,8 @@ def _hold(event: Mapping[str, Any], name: str, rule: _Rule) -> None:
 
 @lru_cache
 def _named(name: str, what: str) -> str:
-    letters, known = "".join(filter(str.isalpha, name)).lower(), _NAMES[what]
+    letters = "".join(filter(str.isalpha, name)).lower()
+    known = _NAMES[what]
     if letters in known:
         return known[letters]
     near = difflib.get_close_matches(letters, known, 1)
@@ -173,7 +174,9 @@ def read_as(path: Path, form: str) -> History:
     """
     text = _text(path)
     pieces_of, event_of, example = FORMATS[form]
-    collector, notes, faults = Collector(), [], 0
+    collector = Collector()
+    notes = []
+    faults = 0
     for line, piece in pieces_of(text):
         event = event_of(piece, line)
         if event is None and isinstance(piece, str) and text.endswith(piece) and not piece.endswith("}"):
@@ -220,7 +223,8 @@ def _json_values(text: str) -> Iterator[tuple[int, Any]]:
     In place of what is no JSON comes its line, as text.
     """
     decode = json.JSONDecoder(parse_float=_number, parse_constant=_refuse).raw_decode
-    line, end = 1, 0
+    line = 1
+    end = 0
     while (start := _BETWEEN.match(text, end).end()) < len(text):  # type: ignore[union-attr]  # it matches nothing, too
         line += text.count("\n", end, start)
         try:
@@ -251,7 +255,10 @@ def _etcd_event(text: str, line: int) -> Event | None:
     match = _ETCD_LINE.fullmatch(text)
     if match is None:
         return None
-    process, kind, function, value = match[1], match[2].lower(), match[3].lower(), match[4]
+    process = match[1]
+    kind = match[2].lower()
+    function = match[3].lower()
+    value = match[4]
     event = {"process": _value(process), "type": kind, "op": function, "key": ETCD_KEY, "at": float(line)}
     pair = _ETCD_PAIR.fullmatch(value)
     if function == "cas":
@@ -273,7 +280,8 @@ def _kv_event(text: str, line: int) -> Event | None:
         return None
     if "key" in event:
         event["key"] = str(event["key"])
-    kind, function = str(event.get("type")).lower(), str(event.get("op")).lower()
+    kind = str(event.get("type")).lower()
+    function = str(event.get("op")).lower()
     if not _says_value(kind, function):
         event.pop("value", None)
     elif event.get("value", "") is None:

@@ -172,7 +172,8 @@ class Recorder:
 
     def __init__(self, clock: Callable[[], float], file: IO[bytes] | None = None) -> None:
         """clock: seconds, monotonic. file: each event is appended to it at once, so that a crash loses none."""
-        self._clock, self._file = clock, file
+        self._clock = clock
+        self._file = file
         self._collector = Collector()
         self._began = clock()
 
@@ -217,7 +218,8 @@ class Collector:
 
     def add(self, event: Mapping[str, Any]) -> None:
         """Takes the next event."""
-        process, order = event["process"], self._events
+        process = event["process"]
+        order = self._events
         self._events += 1
         if event["type"] == INVOKE:
             if process in self._in_flight:

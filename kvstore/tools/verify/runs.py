@@ -96,7 +96,9 @@ class Load:
 
         guests: the addresses of nodes that are members now and then.
         """
-        self.plan, self._addresses, self._guests = plan, nodes, guests
+        self.plan = plan
+        self._addresses = nodes
+        self._guests = guests
         self._open = AsyncExitStack()
         self.journal = Journal(Recorder(time.monotonic, self._open.enter_context(plan.history.open("wb"))))
         addresses = list(nodes.values())
@@ -134,7 +136,9 @@ class Load:
 
     async def run(self, time_s: float, watcher: Watcher, schedule: Schedule | None = None) -> list[str]:
         """Steps for so long, and as long as the schedule's faults act. Which nodes did not come back, in words."""
-        over, end_s, failed = asyncio.Event(), time.monotonic() + time_s, []
+        over = asyncio.Event()
+        end_s = time.monotonic() + time_s
+        failed = []
         async with asyncio.TaskGroup() as group:
             for workload, worker in self._workers:
                 group.create_task(self._steps(workload, worker, over))
@@ -167,7 +171,8 @@ class Load:
 
     async def clean(self) -> str:
         """Deletes all keys of the run. Says in words what is left."""
-        prefix, deleted = self.plan.prefix, 0
+        prefix = self.plan.prefix
+        deleted = 0
         try:
             async with self._client(list(self._addresses.values()), FINISH_TIMEOUT_S) as client:
                 keys = [entry.key async for entry in client.list(prefix, consistency="strong")]
@@ -196,7 +201,8 @@ class Load:
     async def _show(self, time_s: float, watcher: Watcher, schedule: Schedule | None, over: asyncio.Event) -> None:
         end_s = time.monotonic() + time_s
         while not over.is_set():
-            left_s, journal = max(0.0, end_s - time.monotonic()), self.journal
+            left_s = max(0.0, end_s - time.monotonic())
+            journal = self.journal
             parts = [f"{len(journal.efforts):,} operations", f"{journal.unknown:,} unknown"]
             if schedule is not None and schedule.acting_now:
                 parts.append(f"acting: {'; '.join(fault.says for fault in schedule.acting_now)}")

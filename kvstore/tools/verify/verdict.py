@@ -66,7 +66,8 @@ def judgement_of(
 
     judged: the operations of each key. keys: how many are told, if not all of these.
     """
-    found, left = tuple(findings), tuple(undecided)
+    found = tuple(findings)
+    left = tuple(undecided)
     verdict = Verdict.VIOLATED if found else Verdict.UNDECIDED if left or not judged else Verdict.VALID
     return Judgement(check, verdict, found, left, tuple(notes), sum(map(len, judged)), keys or len(judged))
 

@@ -18,7 +18,8 @@ from kvstore.storage.sqlite.log_inspection import INDEX_HEADER, damage_of_log, f
 from kvstore.storage.sqlite.rows import text_of
 from kvstore.storage.sqlite.writer import apply_settings, pragma
 
-LOG_NAME, LOG_INDEX_NAME = f"{DATABASE_NAME}-wal", f"{DATABASE_NAME}-shm"
+LOG_NAME = f"{DATABASE_NAME}-wal"
+LOG_INDEX_NAME = f"{DATABASE_NAME}-shm"
 MEMORY_NAMES = (DATABASE_NAME, LOG_NAME, LOG_INDEX_NAME, CUT_LOG_NAME, CONDEMNED_NAME)
 """Without these files a folder is as good as new."""
 CACHE_BYTES = 32 << 20
@@ -83,7 +84,8 @@ def _damage_of_database(database: Path, *, has_log: bool) -> Iterator[Finding]:
     elif not header.startswith(_BEGINNING):
         yield Finding(Part.HEADER, f"{DATABASE_NAME} does not begin as a node's database does")
     elif not has_log:  # which may hold the rest
-        size, whole = database.stat().st_size, int.from_bytes(header[_PAGE_COUNT]) * schema.PAGE_BYTES
+        size = database.stat().st_size
+        whole = int.from_bytes(header[_PAGE_COUNT]) * schema.PAGE_BYTES
         if size < whole:
             yield Finding(Part.FILE, f"{DATABASE_NAME} is truncated: it has {size:,} bytes, its header says {whole:,}")
 
@@ -103,7 +105,8 @@ def read_only(folder: Path) -> Iterator[sqlite3.Connection]:
             elif (folder / LOG_INDEX_NAME).is_file():
                 how = "readonly_shm=1"  # it makes an index in memory, but only beside one on disk
             else:
-                database, how = _copy(folder, until_open), ""
+                database = _copy(folder, until_open)
+                how = ""
             address = f"{database.absolute().as_uri()}?mode=ro&{how}"
             connection = stack.enter_context(closing(sqlite3.connect(address, uri=True, isolation_level=None)))
             connection.text_factory = text_of

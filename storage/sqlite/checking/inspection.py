@@ -48,7 +48,8 @@ class Inspection:
     _connection: sqlite3.Connection
 
     def __init__(self, folder: Path, on_progress: OnProgress) -> None:
-        self._folder, self._on_progress = folder, on_progress
+        self._folder = folder
+        self._on_progress = on_progress
         self._version = schema.SCHEMA_VERSION
         self._journalled: dict[bytes, ReplicaState] = {}
         self._journalled_leaves: dict[int, bytes] = {}
@@ -116,7 +117,8 @@ class Inspection:
         self.findings.append(Finding(part, what))
 
     def _look_at_header(self) -> None:
-        database, version = self._folder / DATABASE_NAME, pragma(self._connection, "user_version")
+        database = self._folder / DATABASE_NAME
+        version = pragma(self._connection, "user_version")
         stored = self._connection.execute("SELECT sql FROM sqlite_master")
         defined = [str(sql).replace(f", {schema.HISTORY_COLUMN}", "").split() for (sql,) in stored]
         wanted = [sql for sql in schema.TABLES if sql != schema.STATE_JOURNAL or version >= schema.SCHEMA_VERSION]
@@ -184,7 +186,8 @@ class Inspection:
         while last is not None and len(self.findings) < FINDINGS_MAX:
             page = await scrub_step(fetch, last, STEP_ROWS)
             self.findings += map(_finding_of, page.rotten)
-            self.rows, last = self.rows + page.checked, page.last
+            self.rows = self.rows + page.checked
+            last = page.last
             self._on_progress("rows", self.rows, total and max(total, self.rows))
 
     def _look_at_pages(self) -> None:

@@ -24,7 +24,8 @@ from kvstore.storage.sqlite.integrity import blob_checksum
 
 NOTHING_UP_TO = 0
 """The slot of an empty entry whose number says that all entries up to it are no longer needed."""
-FIRST_PAGE_BYTES, PAGE_BYTES = 4_056, 4_092
+FIRST_PAGE_BYTES = 4_056
+PAGE_BYTES = 4_092
 """What SQLite puts of a row into its page, beside what leads there, and into each page that goes on with it."""
 
 _HEADER = Struct(">QLL")

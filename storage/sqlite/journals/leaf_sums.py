@@ -42,7 +42,8 @@ class LeafSums:
 
         elsewhere: what changed() gave, by commit, of those that stand in the journal of states.
         """
-        changes, folded_to = dict(elsewhere), 0
+        changes = dict(elsewhere)
+        folded_to = 0
         try:
             for chunk, packed, checksum in connection.execute(schema.SELECT_TREES):
                 self._chunks[chunk] = array("Q", _CHUNK.unpack(_sound(chunk, packed, checksum)))
@@ -97,7 +98,8 @@ class LeafSums:
         if are_all:
             self._chunks = _merged({}, changes)
             self._changed.clear()
-            self._journal_length, self.are_lost = 0, False
+            self._journal_length = 0
+            self.are_lost = False
         elif not self.are_lost:
             is_own = bool(changes) and not are_elsewhere
             if fold or (is_own and self._journal_length >= FOLD_AFTER):

@@ -38,11 +38,13 @@ VALUE_BYTES_MAX = 2_048
 """A larger value is written once, into its row: its bytes cost more than its place."""
 ENTRY_BYTES_MAX = 1024 * 1024
 """A batch with more is a bulk load, and its rows are written at once."""
-FOLD_ROWS, FOLD_BYTES = 16_384, 16 * 1024 * 1024
+FOLD_ROWS = 16_384
+FOLD_BYTES = 16 * 1024 * 1024
 """So many states, or entries of so many bytes, and the rows are written. The states are in memory meanwhile."""
 FOLD_STEP = 384
 """Rows that one transaction writes of those at most: two milliseconds or so, which many who wait for it share."""
-FOLD_STEP_MIN, FOLD_SHARE = 16, 8
+FOLD_STEP_MIN = 16
+FOLD_SHARE = 8
 """Where few wait, it writes fewer: so many, or so many times the states that it is there for."""
 FOLD_AFTER_S = 4.0
 """Where nothing is journalled for so long, the rows are written: a start has little to read, and the table is up to
@@ -87,7 +89,8 @@ class StateJournal:
 
         pace: of the usual number of states and bytes, so many are gathered before their rows are written.
         """
-        self._rows_max, self._bytes_max = FOLD_ROWS * pace, FOLD_BYTES * pace
+        self._rows_max = FOLD_ROWS * pace
+        self._bytes_max = FOLD_BYTES * pace
         self._slots = slots
         self._newest = dict(states)
         self._folding: dict[bytes, ReplicaState] = {}
@@ -142,10 +145,14 @@ class StateJournal:
     def _start_folding(self) -> None:
         if self._boundary or self.is_empty:
             return
-        self._folding, self._newest = self._newest, {}
-        self._keys, self._done = sorted(self._folding, key=hash_of), 0
-        self._boundary, self._bytes = self.last, 0
-        self._folding_lowest, self._lowest = self._lowest, BALLOT_MAX
+        self._folding = self._newest
+        self._newest = {}
+        self._keys = sorted(self._folding, key=hash_of)
+        self._done = 0
+        self._boundary = self.last
+        self._bytes = 0
+        self._folding_lowest = self._lowest
+        self._lowest = BALLOT_MAX
 
     def plan(self, batch: Batch, sequence: int) -> Plan:
         """What the next transaction, the commit of this sequence, writes, if it is to write this batch."""
@@ -158,7 +165,8 @@ class StateJournal:
         leaves = b"" if batch.leaves_are_all else packed_changes(batch.leaves)
         encoded = _encoded(journalled, now_true, leaves)
         if encoded is None:
-            journalled, direct = {}, batch.states
+            journalled = {}
+            direct = batch.states
             now_true = [key for key in (*direct, *batch.drop) if self._has(key)]
             encoded = _encoded(journalled, now_true, leaves) or b""
         plan = Plan(sequence, journalled, now_true, encoded, list(direct.items()), [], 0, 0, False, None)
@@ -199,12 +207,14 @@ class StateJournal:
             self._folding.pop(key, None)
         self._done += plan.places
         if plan.emptied_to:
-            self._emptied_to, self._boundary = plan.emptied_to, 0
+            self._emptied_to = plan.emptied_to
+            self._boundary = 0
             if plan.is_all_emptied:
                 self._slots = JournalSlots()
             else:
                 self._slots.let_go(plan.emptied_to)
-            self._folding, self._keys = {}, []
+            self._folding = {}
+            self._keys = []
             self._folding_lowest = BALLOT_MAX
 
     def _has(self, key: bytes) -> bool:

@@ -23,7 +23,9 @@ PORTS = ("7001", "7002", "7003")
 
 def blocks(path: Path = PAGE) -> list[tuple[str, int, str]]:
     """Each block's heading, first line and code."""
-    page, heading, found = path.read_text("utf-8"), "", []
+    page = path.read_text("utf-8")
+    heading = ""
+    found = []
     for match in BLOCK.finditer(page):
         if match[1] is not None:
             heading = match[1]

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from tests.support.repository import ROOT
-
 import importlib
 import re
 from pathlib import Path
@@ -13,6 +11,7 @@ import pytest
 from kvstore.cli.common.errors import ExitCode
 from kvstore.cli.main import COMMANDS
 from kvstore.server.config.settings import SETTINGS, Setting
+from tests.support.repository import ROOT
 
 PAGES = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/*.md"), *ROOT.glob("*/DESIGN.md")])
 OPERATIONS = (ROOT / "docs" / "operations.md").read_text("utf-8")
@@ -89,7 +88,8 @@ def test_limits_are_what_the_code_says() -> None:
 
 def test_the_way_of_a_request_is_that_of_the_code() -> None:
     """Each function in the second column of a table is in one of the files that the first one links."""
-    page, checked = ROOT / "docs" / "architecture.md", 0
+    page = ROOT / "docs" / "architecture.md"
+    checked = 0
     for files, functions, *_ in (cells for cells in rows_of(page.read_text("utf-8")) if "](" in cells[0]):
         sources = "".join((page.parent / file).read_text("utf-8") for file in re.findall(r"\((.*?\.py)\)", files))
         for function in re.findall(r"`(\w+)`", functions) if sources else ():

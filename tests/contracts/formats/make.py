@@ -39,8 +39,10 @@ LASTING = 40_000_000.0
 def write_node(folder: Path) -> None:
     """Fills a node's folder with a bit of everything, and kills the node in the middle of a change of members, after
     one that was aborted: its log is part of the sample."""
-    ports, program = PortBlock(), [sys.executable, "-m", "kvstore"]
-    endpoint, peer = f"http://127.0.0.1:{ports.base}", f"127.0.0.1:{ports.base + 100}"
+    ports = PortBlock()
+    program = [sys.executable, "-m", "kvstore"]
+    endpoint = f"http://127.0.0.1:{ports.base}"
+    peer = f"127.0.0.1:{ports.base + 100}"
 
     def serve(index: int, data: Path | str, *flags: str) -> subprocess.Popen[bytes]:
         addresses = ("--http", f"127.0.0.1:{ports.base + index}", "--peer", f"127.0.0.1:{ports.base + 100 + index}")
@@ -135,7 +137,8 @@ def read_file(path: Path) -> tuple[dict[bytes, Record], dict[bytes, Cell]]:
 def main(name: str) -> None:
     """Makes the sample."""
     with tempfile.TemporaryDirectory() as made:
-        root, copy = Path(made) / name, Path(made) / "copy"
+        root = Path(made) / name
+        copy = Path(made) / "copy"
         root.mkdir()
         write_node(root / "node")
         write_file(root / "file.db")

@@ -27,7 +27,8 @@ def test_a_backup_is_read_as_it_was_written() -> None:
 
 
 def test_no_byte_can_change_or_be_lost_or_added_unnoticed(tmp_path: Path) -> None:
-    whole, file = SAMPLE.read_bytes(), tmp_path / "damaged"
+    whole = SAMPLE.read_bytes()
+    file = tmp_path / "damaged"
     flipped = [whole[:at] + bytes([byte ^ 1 << at % 8]) + whole[at + 1 :] for at, byte in enumerate(whole)]
     for damaged in (*flipped, *(whole[:end] for end in range(len(whole))), whole + b"\n"):
         file.write_bytes(damaged)

@@ -14,7 +14,8 @@ from kvstore.storage.engine import Row
 from kvstore.storage.record import Record
 from kvstore.storage.request_log import LoggedRequest, RequestId, RequestLog
 
-WEAK, REQUEST = Record(9, 9, True, b"v"), RequestId(1, 2, 3, 2, 4)
+WEAK = Record(9, 9, True, b"v")
+REQUEST = RequestId(1, 2, 3, 2, 4)
 
 
 def test_the_text_of_a_request_id_is_written_and_read_as_before() -> None:

@@ -20,7 +20,8 @@ from kvstore.cluster.transactions.priority_lock import PRECEDENCE
 from kvstore.storage.ballot import unix_ms_of
 from kvstore.storage.record import Record
 
-OLD, NEW = Record(2, 1, False, b"old", "t"), Record(3, 3, False, b"new", "t")
+OLD = Record(2, 1, False, b"old", "t")
+NEW = Record(3, 3, False, b"new", "t")
 ATTEMPT = intents.Attempt(register=b"r", number=1, slot=2, began_ms=3)
 EDITED = operations.Edited(origin=1, size=2, expires_at_ms=3, told=OLD, replicas=("n1",))
 UNSUITABLE = operations.Unsuitable(reason="out-of-range", version=1, number="2")

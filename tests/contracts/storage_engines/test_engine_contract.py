@@ -131,7 +131,8 @@ async def test_many_keys_in_one_batch_and_one_load(engine: Engine) -> None:
 
 async def test_a_record_kept_aside_stays_until_it_is_forgotten(folders: Folders) -> None:
     engine = await folders.opened()
-    mine, other = Record(5, 5, True, b"mine"), Record(7, 6, True, None)
+    mine = Record(5, 5, True, b"mine")
+    other = Record(7, 6, True, None)
     await engine.write(Batch(keep={(b"k", 5): mine, (b"k", 6): other}))
     assert await engine.load([b"k"]) == {b"k": ReplicaState()}, "kept aside is not accepted"
     await engine.write(Batch(keep={(b"k", 6): other.under(9, True)}))

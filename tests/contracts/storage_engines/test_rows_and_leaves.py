@@ -107,7 +107,8 @@ async def test_a_row_moves_nowhere_when_it_is_written_anew(engine: Engine) -> No
 
 
 async def test_rows_tell_fences_apart_whatever_their_order(engine: Engine) -> None:
-    one, other = {"a": 1, "b": 2}, {"b": 2, "a": 1}
+    one = {"a": 1, "b": 2}
+    other = {"b": 2, "a": 1}
     await engine.write(Batch({b"1": value(5, fences=one), b"2": value(5, fences=other), b"3": value(5)}))
     await engine.write(Batch({b"4": value(5, fences={"a": 2, "b": 2})}))
 

@@ -8,7 +8,8 @@ from tests.support.engine_directories import Folders, value
 
 async def swept(engine: Engine, limit: int) -> tuple[int, list[tuple[int, bytes | None]]]:
     """How many rows a sweep looked at, and what it found."""
-    checked, last = 0, 0
+    checked = 0
+    last = 0
     found: list[tuple[int, bytes | None]] = []
     while True:
         page = await engine.scrub(last, limit)

@@ -82,7 +82,8 @@ def test_times_to_live(db: Client, key: str, brief: float) -> None:
 
 
 def test_reads_by_version(db: Client, key: str) -> None:
-    first, second = db.put(key, "1"), db.put(key, "2", consistency="weak")
+    first = db.put(key, "1")
+    second = db.put(key, "2", consistency="weak")
     assert held(db, key, at_least=second, newer_than=first.version, consistency="weak").text == "2"
     assert db.get(key, newer_than=second) is None
 

@@ -25,7 +25,9 @@ def cancelled_at(coroutine, point, *, when_ready, reached):
 
     With `when_ready`, the cancellation arrives after the awaited result is ready and before the task has seen it.
     """
-    task, resume, argument = asyncio.current_task(), coroutine.send, None
+    task = asyncio.current_task()
+    resume = coroutine.send
+    argument = None
     for number in itertools.count():
         try:
             awaited = resume(argument)
@@ -40,7 +42,8 @@ def cancelled_at(coroutine, point, *, when_ready, reached):
         try:
             resume, argument = coroutine.send, (yield awaited)
         except asyncio.CancelledError as error:
-            resume, argument = coroutine.throw, error
+            resume = coroutine.throw
+            argument = error
 
 
 async def use(lock):
@@ -60,7 +63,8 @@ async def until_free(client, name):
 async def test_a_cancellation_at_any_await_strands_no_grant(client, key, wait, when_ready):
     await use(client.lock(key))
     for point in itertools.count():
-        lock, reached = client.lock(f"{key}{point}", ttl=LONG_TTL, wait=wait, permits=2), []
+        lock = client.lock(f"{key}{point}", ttl=LONG_TTL, wait=wait, permits=2)
+        reached = []
 
         async def run(lock=lock, point=point, reached=reached):
             await cancelled_at(use(lock), point, when_ready=when_ready, reached=reached)

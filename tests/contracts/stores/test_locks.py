@@ -21,7 +21,8 @@ async def in_line(client: AsyncClient, name: str, count: int) -> None:
 
 def test_a_fenced_read_keeps_the_version_and_its_fence_outlives_the_value(db: Client, key: str) -> None:
     with db.lock(key) as lock:
-        earlier, written = lock.fenced, db.put(key, "1", fence=lock)
+        earlier = lock.fenced
+        written = db.put(key, "1", fence=lock)
     with db.lock(key) as lock:
         db.get(key, fence=lock)
     db.delete(key, if_match=written)
@@ -30,7 +31,8 @@ def test_a_fenced_read_keeps_the_version_and_its_fence_outlives_the_value(db: Cl
 
 
 async def test_who_waits_gets_it_in_order_and_who_gives_up_is_passed_over(client: AsyncClient, key: str) -> None:
-    granted, waiting = [], []
+    granted = []
+    waiting = []
 
     async def take_turn(number: int) -> None:
         async with client.lock(key):

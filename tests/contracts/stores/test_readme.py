@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-from tests.support.repository import ROOT
-
 import re
-from pathlib import Path
 
 from kvstore import Client
+from tests.support.repository import ROOT
 
 README = ROOT / "README.md"
 

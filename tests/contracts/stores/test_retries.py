@@ -26,7 +26,8 @@ def test_a_single_write_equals_the_transaction_of_that_write(db, key):
 
 @pytest.mark.parametrize("levels", [("weak", "strong"), ("strong", "weak")])
 def test_a_batch_keeps_its_first_results_when_another_level_would_refuse_other_operations(db, key, levels):
-    once, operations = secrets.token_hex(), [Put(f"{key}a", "v", create=True), Put(f"{key}b", "v")]
+    once = secrets.token_hex()
+    operations = [Put(f"{key}a", "v", create=True), Put(f"{key}b", "v")]
     first, again = (db.batch(operations, consistency=level, idempotency_key=once) for level in levels)
     assert [type(one) for one in again] == [type(one) for one in first]
     assert isinstance(first[0], kvstore.NeedsStrong) == (levels[0] == "weak")

@@ -67,7 +67,8 @@ def test_the_layout_that_clients_of_all_versions_share(etcd: EtcdCluster, db: Cl
     with db.lock("l #", owner="me") as lock:
         db.put("k", "7", content_type="a/b", ttl=600, fence=lock, idempotency_key="put")
         db.delete("x", idempotency_key="delete")
-        fence, found = lock.fence, etcd.ask("kv/range", key=coded("\0"), range_end=coded("\0"))["kvs"]
+        fence = lock.fence
+        found = etcd.ask("kv/range", key=coded("\0"), range_end=coded("\0"))["kvs"]
     stored = {re.sub("#.{32}", "#TOKEN", b64decode(kv["key"]).decode()): b64decode(kv.get("value", "")) for kv in found}
     written = {"version": "7fffffffffffffff", "level": "strong", "acks": 2, "replicas": 3, "receipt": ANY}
     assert {key: value and json.loads(value) for key, value in stored.items()} == {
@@ -105,7 +106,8 @@ def test_what_other_programs_write_is_read_as_it_is(etcd: EtcdCluster, db: Clien
 
 def test_receipts_say_what_was_got(db: Client) -> None:
     got = [db.put("k", "", consistency="weak"), held(db, "k"), held(db, "k", consistency="weak")]
-    strong, weak = kvstore.Receipt("strong", 3, 2, 2), kvstore.Receipt("weak", 3, 1, 1)
+    strong = kvstore.Receipt("strong", 3, 2, 2)
+    weak = kvstore.Receipt("weak", 3, 1, 1)
     assert [one.receipt for one in got] == [strong, strong, weak]
 
 
@@ -143,7 +145,8 @@ def test_a_listing_that_narrows_its_range_misses_nothing(db: Client, monkeypatch
 @pytest.mark.usefixtures("patient")
 def test_a_listing_stays_narrow_where_pages_end_with_its_ranges(db: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     db.batch([Put(f"k{number:09b}", "") for number in range(512)])
-    walked, call = [], Etcd._call
+    walked = []
+    call = Etcd._call
 
     async def counting(*arguments: Any, **named: Any) -> Any:
         answer = await call(*arguments, **named)
@@ -206,7 +209,8 @@ class Lossy:
     """
 
     def __init__(self, target: str) -> None:
-        self.address, self._target = "", target
+        self.address = ""
+        self._target = target
         self.loses = self.keeps = self.goes_down = False
         self.lost = b""
         self.meanwhile: Any = lambda: None
@@ -219,7 +223,8 @@ class Lossy:
     async def handle(self, request: web.BaseRequest) -> web.Response:
         body = await request.read()
         if self.loses and b"request_put" in body:
-            self.loses, self.lost = False, body
+            self.loses = False
+            self.lost = body
             if not self.keeps:
                 await self.send(body)
             await asyncio.to_thread(self.meanwhile)
@@ -253,7 +258,8 @@ async def test_a_lost_answer_is_found_out(lossy: Lossy) -> None:
 
 
 async def test_a_listing_asks_for_less_where_its_answer_does_not_arrive(lossy: Lossy) -> None:
-    sizes, lossy.answer_bytes_max = [1] * 20 + [1000] * 60, 30_000
+    sizes = [1] * 20 + [1000] * 60
+    lossy.answer_bytes_max = 30_000
     async with kvstore.connect(lossy.address, timeout=30) as client:
         await client.batch([Put(f"{number:02}", bytes(size)) for number, size in enumerate(sizes)])
         assert [entry.size async for entry in client.list()] == sizes
@@ -271,7 +277,8 @@ async def test_a_write_that_was_called_not_applied_is_not_applied_later(lossy: L
 
 @pytest.mark.parametrize("idempotent", [True, False])
 async def test_what_can_not_be_found_out_is_unknown(lossy: Lossy, etcd: EtcdCluster, idempotent: bool) -> None:
-    lossy.loses, lossy.goes_down = True, idempotent
+    lossy.loses = True
+    lossy.goes_down = idempotent
     impatient = store_at(lossy.address, timeout_s=30, idempotent=idempotent, is_patient=False)
     async with kvstore.AsyncClient(impatient) as client, kvstore.connect(etcd.address, timeout=30) as other:
         with pytest.raises(kvstore.OutcomeUnknown) as unknown:
@@ -293,7 +300,8 @@ def test_lower_limits_than_the_usual(tmp_path: Path) -> None:
 
 @pytest.mark.usefixtures("patient")
 def test_tls_and_users(tmp_path: Path, ports: PortBlock, monkeypatch: pytest.MonkeyPatch) -> None:
-    authority, host = Authority(tmp_path / "tls"), f"127.0.0.1:{ports.base}"
+    authority = Authority(tmp_path / "tls")
+    host = f"127.0.0.1:{ports.base}"
     own = authority.node("n1")
     flags = [f"--cert-file={own.cert}", f"--key-file={own.key}", "--bcrypt-cost=4"]
     etcd = EtcdCluster(tmp_path, 1, flags)

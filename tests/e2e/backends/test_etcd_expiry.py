@@ -127,7 +127,8 @@ def test_a_resumed_watch_does_not_replay_expired_values(etcd: EtcdCluster, db: C
     with db.watch() as watch:
         db.put("start", "")
         (start,) = take(watch)
-    stored, deleted = put_with_long_lease(etcd, "stored"), put_with_long_lease(etcd, "deleted")
+    stored = put_with_long_lease(etcd, "stored")
+    deleted = put_with_long_lease(etcd, "deleted")
     assert db.get("deleted") is None
     valid = db.put("valid", "1", ttl=600).version
     with db.watch(after=start.id, values=True) as watch:

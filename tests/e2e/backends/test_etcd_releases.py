@@ -52,7 +52,8 @@ class OtherRelease:
     DENIED = "etcdserver: permission denied"
 
     def __init__(self, target: str) -> None:
-        self.address, self._target = "", target
+        self.address = ""
+        self._target = target
         self.denies_next_watch = False
         """etcd 3.4.21 and 3.5.5 say this when the login of a watch has expired."""
 
@@ -63,7 +64,8 @@ class OtherRelease:
             self.denies_next_watch = False
             result = {"header": {}, "created": True, "canceled": True, "cancel_reason": self.DENIED}
             return web.Response(text=json.dumps({"result": result}) + "\n")
-        url, body = self._target + request.path, await request.read()
+        url = self._target + request.path
+        body = await request.read()
         async with ClientSession() as http, http.request(request.method, url, data=body) as answer:
             if not request.path.endswith("watch"):
                 if (size := len(body := await answer.read()) * 3 // 4) <= 4 << 20:
@@ -108,7 +110,8 @@ async def test_a_large_backlog_of_changes_arrives_in_whole_revisions(etcd: EtcdC
     for number in range(5):  # etcd cuts its response after 2 MiB, which is inside the second transaction.
         db.txn([Put(f"k{number}{part}", bytes(450_000)) for part in "abc"])
     make, address = engine_at([etcd.address], NOBODY)
-    engine, sizes = make(address), []
+    engine = make(address)
+    sizes = []
     try:
         async with aclosing(engine.changes(b"k", b"l", start)) as stream:
             while sum(sizes) < 15:

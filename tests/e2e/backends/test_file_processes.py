@@ -142,7 +142,8 @@ def check_shares(workers: Workers, began_s: float) -> None:
 
 
 def check_history(workers: Workers, killed: set[int]) -> None:
-    wrote, writing = workers.told("wrote"), workers.told("writing")
+    wrote = workers.told("wrote")
+    writing = workers.told("writing")
     in_flight = sum(
         sum(one["pid"] == pid for one in writing) - sum(one["pid"] == pid for one in wrote) for pid in killed
     )

@@ -40,7 +40,8 @@ async def values_of(reading: Reading) -> dict[str, bytes]:
 async def test_a_snapshot_has_all_that_was_acknowledged_nothing_later_and_no_half_transaction(
     cluster3: ClusterHarness,
 ) -> None:
-    written, is_over = -1, False
+    written = -1
+    is_over = False
 
     async def transfer() -> None:
         while not is_over:
@@ -61,7 +62,8 @@ async def test_a_snapshot_has_all_that_was_acknowledged_nothing_later_and_no_hal
         for _ in range(10):
             before = written
             async with Reading(nodes) as reading:
-                after, values = written, await values_of(reading)
+                after = written
+                values = await values_of(reading)
             assert sum(int(value) for key, value in values.items() if key.startswith("bank/")) == 0
             first, *_, last = sorted(int(values[f"turn/{number}"]) for number in range(5))
             assert before <= first + 4 == last <= after + 1
@@ -92,7 +94,9 @@ async def test_a_snapshot_outlasts_changes_and_a_node_but_not_a_majority(tmp_pat
 def test_a_chain_of_backups_fills_a_cluster_of_another_size(
     cluster3: ClusterHarness, lone: ClusterHarness, tmp_path: Path
 ) -> None:
-    old_cli, new_cli, files = Cli(cluster3.endpoints), Cli(lone.endpoints), [str(tmp_path / name) for name in "abc"]
+    old_cli = Cli(cluster3.endpoints)
+    new_cli = Cli(lone.endpoints)
+    files = [str(tmp_path / name) for name in "abc"]
     with kvstore.connect(cluster3.endpoints, timeout=30) as old, kvstore.connect(lone.endpoints, timeout=30) as new:
         for start in range(3):
             old.batch([Put(f"many/{start}/ü {number}", bytes([number % 256]) * start) for number in range(800)])
@@ -116,7 +120,8 @@ def test_a_chain_of_backups_fills_a_cluster_of_another_size(
 
         saved, restored = ([(one.key, one.value) for one in client.list(values=True)] for client in (old, new))
         assert restored == saved
-        was, now = old.get("brief"), new.get("brief")
+        was = old.get("brief")
+        now = new.get("brief")
         assert (now.content_type, now.expires_in) == (was.content_type, pytest.approx(was.expires_in, abs=30))
         assert new.get("fenced").version > latest.version
         assert b"blue" in new_cli("vote", "colour").out
@@ -135,7 +140,9 @@ def test_a_chain_of_backups_fills_a_cluster_of_another_size(
 async def test_a_restore_that_broke_off_goes_on_and_passes_clocks_that_were_ahead(
     lone: ClusterHarness, tmp_path: Path
 ) -> None:
-    cli, path, parts = Cli(lone.endpoints), tmp_path / "backup", count()
+    cli = Cli(lone.endpoints)
+    path = tmp_path / "backup"
+    parts = count()
     ahead_ms = unix_ms_of(int(cli("delete", "k").json()["version"], 16)) + 3_600_000
     with Writer(path, Head("ahead", ahead_ms)) as writer:
         for number in range(4_500):
@@ -169,7 +176,8 @@ async def test_a_restore_that_broke_off_goes_on_and_passes_clocks_that_were_ahea
 
 
 def test_a_restore_refuses_a_cluster_whose_locks_were_used(lone: ClusterHarness, tmp_path: Path) -> None:
-    cli, file = Cli(lone.endpoints), str(tmp_path / "backup")
+    cli = Cli(lone.endpoints)
+    file = str(tmp_path / "backup")
     with kvstore.connect(lone.endpoints, timeout=30) as client, client.lock("job", ttl=600) as lock:
         client.put("k", "saved", fence=lock)
         assert cli("backup", file).code == 0
@@ -188,7 +196,8 @@ def test_a_restore_that_fails_midway_never_says_that_nothing_was_written(lone: C
 
 
 def test_a_folder_rotates_on_a_schedule_and_loses_nothing_else(lone: ClusterHarness, tmp_path: Path) -> None:
-    cli, folder = Cli(lone.endpoints), tmp_path / "backups"
+    cli = Cli(lone.endpoints)
+    folder = tmp_path / "backups"
     base = Path(cli("backup", "--to", str(folder)).json()["file"])
     assert cli("backup", str(folder / "mine"), "--since", str(folder)).code == 0
     (folder / "notes").write_text("mine, too")
@@ -209,7 +218,8 @@ def test_a_folder_rotates_on_a_schedule_and_loses_nothing_else(lone: ClusterHarn
 def test_a_folder_ends_its_chains_outlasts_an_emptied_cluster_and_hides_no_damage(
     lone: ClusterHarness, tmp_path: Path
 ) -> None:
-    cli, folder = Cli(lone.endpoints), tmp_path / "backups"
+    cli = Cli(lone.endpoints)
+    folder = tmp_path / "backups"
     cli("put", "k", "v")
     folder.mkdir()
     with Writer(folder / "before the restore", Head("old", 1, "another cluster")) as writer:
@@ -241,7 +251,9 @@ def test_a_writer_clears_away_what_a_killed_one_left_but_not_what_another_writes
 
 
 def test_a_backup_has_only_what_its_token_may_see_and_says_so(tmp_path: Path) -> None:
-    root, reader, file = tmp_path / "root", str(tmp_path / "reader"), tmp_path / "backup"
+    root = tmp_path / "root"
+    reader = str(tmp_path / "reader")
+    file = tmp_path / "backup"
     root.write_text("the-root-token-of-these-tests")
     with ClusterHarness(tmp_path, 1, replicas=1, flags=["--root-token-file", str(root)]) as cluster:
         cli = Cli(cluster.endpoints, {"KVSTORE_TOKEN_FILE": str(root)})

@@ -20,7 +20,8 @@ from tests.support.http_client import Client, until_ok
 from tests.support.retrying import until_it_passes
 
 VALUES = {f"key-{number:02}": b"value-%02d" % number * 20 for number in range(30)}
-DATABASE, LOG = "kvstore.db", "kvstore.db-wal"
+DATABASE = "kvstore.db"
+LOG = "kvstore.db-wal"
 Harm = Callable[[Path], object]
 
 

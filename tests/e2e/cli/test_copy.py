@@ -71,7 +71,8 @@ def finish(copy: subprocess.Popen[bytes]) -> str:
 def test_keys_go_through_clusters_and_backups_unchanged(
     cli: Cli, files: tuple[str, str], cluster3: ClusterHarness, tmp_path: Path
 ) -> None:
-    (old, new), nodes = files, ",".join(cluster3.endpoints)
+    (old, new) = files
+    nodes = ",".join(cluster3.endpoints)
     odd = [Put("a/é ?%", b"", content_type="text/x"), Put("a/😀", b"\xff", ttl=7200), Put("a/large", bytes(1 << 20))]
     write(old, *odd, Put("b", "outside"), *(Put(f"a/{number}", str(number)) for number in range(1100)))
     first, second, third = (f"{tmp_path}/{name}" for name in ("1.kvb", "2", "3.kvbackup"))
@@ -142,7 +143,8 @@ def test_a_check_names_each_kind_of_difference(cli: Cli, files: tuple[str, str])
     write(
         new, Put("b", b"2"), Put("c", b"1", content_type="x/y"), Put("d", b"1", ttl=900), Put("e", b"1"), Put("f", b"")
     )
-    before, ended = held(new), cli("copy", old, new, "--check")
+    before = held(new)
+    ended = cli("copy", old, new, "--check")
     assert (ended.code, [*ended.json()["problems"]], held(new)) == (9, [*"abcdf"], before)
 
 
@@ -166,7 +168,8 @@ def test_slips_are_refused_and_make_no_file(
 def test_a_side_has_its_own_token_and_what_it_refuses_is_named(
     cli: Cli, files: tuple[str, str], tmp_path: Path
 ) -> None:
-    old, token = files[0], tmp_path / "token"
+    old = files[0]
+    token = tmp_path / "token"
     token.write_text(os.urandom(24).hex())
     write(old, Put("fits", "1"), Put("large", bytes(5000)))
     flags = ["--root-token-file", str(token), "--value-bytes-max", "4096"]

@@ -84,7 +84,8 @@ def demo(tmp_path: Path) -> Iterator[Demo]:
 
 
 def test_everything_is_seen_within_a_minute_and_nothing_is_left(demo: Demo) -> None:
-    began, is_quiet = time.monotonic(), os.getloadavg()[0] < (os.cpu_count() or 1)
+    began = time.monotonic()
+    is_quiet = os.getloadavg()[0] < (os.cpu_count() or 1)
     demo.start()
     code, err = demo.end()
     assert code == 0, demo.told + err

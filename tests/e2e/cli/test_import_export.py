@@ -147,7 +147,9 @@ def test_every_key_moves_with_its_type_and_time_to_live(
         ttl, kind = list(kinds.items())[number % 3]
         put = client.put(f"{prefix}old/{key}", key.encode(), {"Content-Type": kind}, **({"ttl": ttl} if ttl else {}))
         assert put.status == 200, put
-    target, new, old = tmp_path / "target", f"{prefix}new/", f"{prefix}old/"
+    target = tmp_path / "target"
+    new = f"{prefix}new/"
+    old = f"{prefix}old/"
     exported = cli("export", str(target), "--prefix", old)
     assert (exported.code, exported.json()) == (0, {"written": len(keys), "unchanged": 0, "gone": 0, "failed": []})
     assert contents(tmp_path).keys() == {f"target/{path}" for path in contents(target)}

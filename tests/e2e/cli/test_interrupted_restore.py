@@ -57,7 +57,8 @@ def assert_refuses_data(cluster: ClusterHarness, *names: str) -> None:
 
 
 def test_every_node_refuses_data_across_restarts_until_the_restore_is_repeated(tmp_path: Path) -> None:
-    backup, other = backup_of_two_keys(tmp_path / "monday"), backup_of_two_keys(tmp_path / "tuesday")
+    backup = backup_of_two_keys(tmp_path / "monday")
+    other = backup_of_two_keys(tmp_path / "tuesday")
     with ClusterHarness(tmp_path, 4) as cluster:
         cli = Cli(cluster.endpoints)
         cluster.kill("n4")

@@ -70,7 +70,9 @@ def test_what_begins_with_a_dash_is_a_value_where_it_can_be_one(cli: Cli) -> Non
 
 def test_files_are_written_and_read_whole(cli: Cli, tmp_path: Path) -> None:
     """KVSTORE_FILE names a file of locks, which no value may replace."""
-    source, target, locks = tmp_path / "source", tmp_path / "target", tmp_path / "locks"
+    source = tmp_path / "source"
+    target = tmp_path / "target"
+    locks = tmp_path / "locks"
     source.write_bytes(bytes(range(256)))
     target.write_bytes(b"before")
     target.chmod(0o640)

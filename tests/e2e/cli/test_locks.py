@@ -335,7 +335,8 @@ def test_a_lost_lock_ends_the_command_with_all_that_it_has_started(cli: Cli, nam
     stubborn.write_text(f"trap '' TERM; echo $$ > {runs.path('grandchild')}; while :; do sleep 0.05; done")
     script = f"echo $$ > {runs.path('child')}; sh {stubborn} & wait"
     run = runs.start(cli, name, "--ttl", "1s", "--", "sh", "-c", script)
-    child, grandchild = runs.pid_of("child"), runs.pid_of("grandchild")
+    child = runs.pid_of("child")
+    grandchild = runs.pid_of("grandchild")
     _pause(run)
     taken = cli("lock", "acquire", name, "--wait", "30s", "--owner", "the next")
     assert taken.code == 0, taken.err

@@ -51,7 +51,8 @@ def test_one_node_tells_of_the_requests_of_another(cluster: Links) -> None:
     def read_and_look() -> None:
         with closing(Client(cluster.http_address("n2"))) as client:
             statuses.extend(client.get("nothing", consistency="weak").status for _ in range(5))
-        told, piped = top("top", "-o", "json"), top("top", COLUMNS="45").out
+        told = top("top", "-o", "json")
+        piped = top("top", COLUMNS="45").out
         assert told.code == 0, told.err
         figures = told.json()["members"][1]["figures"]
         assert figures
@@ -85,7 +86,8 @@ def test_a_throttled_process_is_found(cluster: Links) -> None:
 
 def test_the_screen_outlasts_its_only_endpoint_and_q_gives_the_terminal_back(cluster: Links) -> None:
     ours, theirs = pty.openpty()
-    before, seen = termios.tcgetattr(theirs), bytearray()
+    before = termios.tcgetattr(theirs)
+    seen = bytearray()
     environment = Cli(cluster.endpoints[:1]).environment(TERM="xterm")
     top = subprocess.Popen(kvstore_command("top", "--interval", "100ms"), stdin=theirs, stdout=theirs, env=environment)
 

@@ -40,7 +40,8 @@ def back_again(cluster: ClusterHarness, clients: dict[str, Client], name: str) -
 
 @pytest.mark.parametrize("level", ["strong", "weak", "eventual"])
 def test_what_was_written_is_read_at_every_level(client: kvstore.Client, level: kvstore.values.Consistency) -> None:
-    key, value = f"levels/{level}/ä b", bytes(range(256))
+    key = f"levels/{level}/ä b"
+    value = bytes(range(256))
     written = client.put(key, value, consistency=level, w="all", content_type="x/y", ttl=60)
     found = client.get(key, consistency=level, r="all")
     assert found is not None
@@ -196,7 +197,8 @@ def test_a_stopped_node_holds_up_no_call(cluster3: ClusterHarness, clients: dict
         for number in range(20):
             used.put(f"stopped/{number}", "0")
         cluster3.stop("n1")
-        began, unknown = time.monotonic(), 0
+        began = time.monotonic()
+        unknown = 0
         for client in (used, new):
             if client is new:
                 wait_until(lambda: "n1" not in alive(clients["n2"]) | alive(clients["n3"]), "n1 to be suspected")
@@ -219,7 +221,8 @@ async def test_a_stopped_node_holds_up_nobody_who_waits_for_a_lock(
     names = [f"{keeper}/{number}" for keeper in ("n1", "n2") for number in kept_by(cluster3, keeper)]
     async with AsyncExitStack() as stack:
         holds = await stack.enter_async_context(kvstore.connect_async(f"http://{cluster3.http_address('n2')}"))
-        held, waiting = [holds.lock(name, ttl=60) for name in names], []
+        held = [holds.lock(name, ttl=60) for name in names]
+        waiting = []
         for lock in held:
             await lock.acquire()
             waits = await stack.enter_async_context(kvstore.connect_async(cluster3.endpoints))  # at n1, the first
@@ -231,7 +234,8 @@ async def test_a_stopped_node_holds_up_nobody_who_waits_for_a_lock(
         async with holds.lock("in passing"), waits.lock("in passing too"):
             usual_s = time.monotonic() - began
         cluster3.stop("n1")
-        began, took_s = time.monotonic(), list[float]()
+        began = time.monotonic()
+        took_s = list[float]()
         for one in waiting:
             one.add_done_callback(lambda _: took_s.append(time.monotonic() - began))
         await asyncio.gather(*(lock.release() for lock in held), *waiting)
@@ -462,7 +466,8 @@ def test_a_vote_has_one_winner_whoever_asks(cluster3: ClusterHarness, client: kv
 
 
 def test_leadership_passes_on(client: kvstore.Client) -> None:
-    first, second = client.election("office", candidate="first"), client.election("office", candidate="second", wait=30)
+    first = client.election("office", candidate="first")
+    second = client.election("office", candidate="second", wait=30)
     assert first.leader() is None
     with ThreadPoolExecutor(1) as pool:
         with first:

@@ -51,7 +51,8 @@ def store(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Mortal]:
 def test_the_recipes_outlive_a_member(store: Mortal) -> None:
     address, kill = store
     with ThreadPoolExecutor() as threads, ExitStack() as stack:
-        environment, running = clean_environment(KVSTORE_ENDPOINTS=address), {}
+        environment = clean_environment(KVSTORE_ENDPOINTS=address)
+        running = {}
         for path in EXAMPLES.glob("*.py"):
             example = subprocess.Popen([sys.executable, "-u", path], bufsize=0, stdout=subprocess.PIPE, env=environment)
             running[path.stem] = stack.enter_context(example)

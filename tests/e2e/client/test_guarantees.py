@@ -44,7 +44,8 @@ async def losing_answers(cluster: Links, count: float) -> AsyncIterator[str]:
 
     async def hand_on(request: web.Request) -> web.Response:
         nonlocal count
-        url, body = URL(cluster.url("n1") + request.raw_path, encoded=True), await request.read()
+        url = URL(cluster.url("n1") + request.raw_path, encoded=True)
+        body = await request.read()
         async with aiohttp.request(request.method, url, headers=request.headers, data=body) as answer:
             body = await answer.read()
         if (count := count - 1) >= 0:

@@ -286,7 +286,8 @@ async def _forwarded(urls: list[str]) -> AsyncIterator[list[str]]:
 def test_an_import_and_an_export_route_unless_told_not_to(
     cluster3: ClusterHarness, tmp_path: Path, flags: list[str], is_routed: bool
 ) -> None:
-    source, target = tmp_path / "source", tmp_path / "target"
+    source = tmp_path / "source"
+    target = tmp_path / "target"
     source.mkdir()
     for number in range(WRITES):
         (source / f"{number}").write_text(f"{number}")

@@ -36,7 +36,8 @@ class Relay:
             while data := await reader.read(1 << 16):
                 self.sent += data
                 if self.loses_shared_response and data.startswith(b"POST /v1/calls"):
-                    self.loses_shared_response, is_doomed = False, True
+                    self.loses_shared_response = False
+                    is_doomed = True
                 node_writer.write(data)
             node_writer.close()
 

@@ -42,8 +42,10 @@ class Closed:
 def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Closed]:
     """It is waited for as a container's health check does it: with nothing but the node's own variables."""
     folder = tmp_path_factory.mktemp("closed")
-    authority, stranger = Authority(folder / "ours"), Authority(folder / "theirs")
-    own, app = authority.node("n1"), authority.client("app")
+    authority = Authority(folder / "ours")
+    stranger = Authority(folder / "theirs")
+    own = authority.node("n1")
+    app = authority.client("app")
     (root := folder / "root.token").write_text(ROOT)
     settings = {"TLS_CERT": own.cert, "TLS_KEY": own.key, "TLS_CLIENT_CA": authority.cert, "ROOT_TOKEN_FILE": root}
     environment = {f"KVSTORE_{name}": str(value) for name, value in {**settings, "HEALTH_ACCESS": "closed"}.items()}

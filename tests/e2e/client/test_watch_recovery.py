@@ -90,7 +90,8 @@ def follow(watch: kvstore.Watch, mirror: dict[str, str], expected: dict[str, str
 
 
 def test_a_store_goes_back_in_time(backend: Backend) -> None:
-    good, mirror = {"app/changed": "good", "app/deleted": "good"}, {}
+    good = {"app/changed": "good", "app/deleted": "good"}
+    mirror = {}
     with kvstore.connect(backend.address, timeout=30) as db:
         db.batch([kvstore.Put(key, value) for key, value in good.items()])
         backend.save()
@@ -176,7 +177,8 @@ def test_an_absent_key_with_a_version_that_the_store_never_had(backend: Backend)
 
 
 def test_a_cluster_is_restored_from_a_backup_at_the_same_address(tmp_path: Path) -> None:
-    mirror, backup = {}, str(tmp_path / "backup")
+    mirror = {}
+    backup = str(tmp_path / "backup")
     with ClusterHarness(tmp_path, 1, replicas=1) as nodes, kvstore.connect(nodes.endpoints, timeout=30) as db:
         db.put("app/kept", "good")
         assert Cli(nodes.endpoints)("backup", backup).code == 0

@@ -46,7 +46,8 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, str]]:
     """Start a node that requires client certificates, and yield the variables of its client."""
     folder = tmp_path_factory.mktemp("node")
     authority = Authority(folder / "certificates")
-    own, app = authority.node("n1"), authority.client("app")
+    own = authority.node("n1")
+    app = authority.client("app")
     settings = {"TLS_CERT": own.cert, "TLS_KEY": own.key, "TLS_CLIENT_CA": authority.cert}
     environment = {f"KVSTORE_{name}": str(value) for name, value in settings.items()}
     nodes = ClusterHarness(folder, 1, replicas=1, environment=environment)

@@ -79,7 +79,8 @@ def write_all(client: Client, operations: Sequence[dict[str, Any]], level: str, 
     todo = list(operations)
     deadline = time.monotonic() + 120
     while todo:
-        some, todo = todo[:BATCH], todo[BATCH:]
+        some = todo[:BATCH]
+        todo = todo[BATCH:]
         body = msgspec.json.encode({"operations": some})
         asked = urlencode({"consistency": level, "timeout": "10s", **query})
         answer = client.call("POST", f"/v1/batch?{asked}", body, JSON)
@@ -130,7 +131,8 @@ def partitioned(cluster: Links, keys: int, changes: int, *, seed: int, limit_s: 
     names = [f"key/{number:07d}" for number in range(keys)]
     say(f"writing {keys} keys")
     fill(cluster, names, chance)
-    alone, others = cluster.names[0], cluster.names[1:]
+    alone = cluster.names[0]
+    others = cluster.names[1:]
     say(f"cutting {alone} off, writing {changes} keys on both sides")
     cluster.cut([alone], others)
     changed = chance.sample(names, changes)

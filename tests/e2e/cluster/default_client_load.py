@@ -15,7 +15,9 @@ from concurrent.futures import ThreadPoolExecutor
 
 import kvstore
 
-KEYS, CALLS, PAUSE_S = 6, 6, 0.01
+KEYS = 6
+CALLS = 6
+PAUSE_S = 0.01
 """Six keys are enough for each of three nodes to be the primary of some."""
 
 
@@ -23,11 +25,13 @@ class Load:
     """Each user has a thread, and all share one client."""
 
     def __init__(self, client):
-        self.client, self.prefix = client, secrets.token_hex(4)
+        self.client = client
+        self.prefix = secrets.token_hex(4)
         self.users = (self.put, self.incr, self.getset, self.transaction, self.lock)
         self.calls = dict.fromkeys((user.__name__ for user in self.users), 0)
         self.errors = []
-        self.changed, self.over = threading.Condition(), threading.Event()
+        self.changed = threading.Condition()
+        self.over = threading.Event()
 
     def key(self, name, number):
         return f"{self.prefix}/{name}/{number % KEYS}"

@@ -33,7 +33,10 @@ class Worker:
     def __init__(self, log: Path, lock: str, key: str, ttl: str, reads: str, addresses: list[str]) -> None:
         self._log = log.open("a", buffering=1)
         self._pause = log.with_suffix(".pause")
-        self._lock, self._key, self._ttl, self._reads_fenced = lock, key, ttl, reads == "under-the-fence"
+        self._lock = lock
+        self._key = key
+        self._ttl = ttl
+        self._reads_fenced = reads == "under-the-fence"
         self._clients = [Client(address) for address in addresses]
         self._turn = os.getpid() % len(addresses)
         self._name = f"w{os.getpid()}"

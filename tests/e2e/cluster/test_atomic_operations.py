@@ -26,7 +26,8 @@ def ask(cluster3: ClusterHarness) -> Ask:
     def send(line: str, body: Any = None, headers: dict[str, str] | None = None) -> Answer:
         method, path = line.split()
         if isinstance(body, dict):
-            body, headers = json.dumps(body).encode(), {"Content-Type": "application/json", **(headers or {})}
+            body = json.dumps(body).encode()
+            headers = {"Content-Type": "application/json", **(headers or {})}
         with closing(Client(cluster3.http_address(next(names)))) as client:
             return client.call(method, f"/v1/{path}", body, headers)
 
@@ -86,10 +87,8 @@ def test_a_prefix_is_counted_and_deleted_whole_or_in_steps(ask: Ask) -> None:
 
 
 def test_a_transaction_changes_all_of_its_keys_or_none(ask: Ask) -> None:
-    version, puts = (
-        ask("PUT kv/guard", b"open").version,
-        [{"op": "put", "key": f"x/{n}", "value": ""} for n in range(101)],
-    )
+    version = ask("PUT kv/guard", b"open").version
+    puts = [{"op": "put", "key": f"x/{n}", "value": ""} for n in range(101)]
     for wrong in ({"value": "shut"}, {"exists": False}, {"version": None}, {"version": "0" * 15 + "1"}):
         refused = ask("POST txn", {"compare": [{"key": "guard", **wrong}], "operations": puts[:3]})
         assert (refused.status, refused.json()["compare"], refused.json()["version"]) == (412, 0, version)
@@ -155,7 +154,8 @@ def test_a_session_that_is_full_goes_on_at_the_strong_level(ask: Ask) -> None:
 
 def test_a_batch_whose_node_has_died_is_not_carried_out_again(cluster3: ClusterHarness) -> None:
     puts = [{"op": "put", "key": "interrupted", "value": str(number)} for number in range(1000)]  # one after another
-    body, headers = json.dumps({"operations": puts}).encode(), {"Content-Type": "application/json"}
+    body = json.dumps({"operations": puts}).encode()
+    headers = {"Content-Type": "application/json"}
 
     def send(name: str) -> Answer:
         with closing(Client(cluster3.http_address(name))) as client:
@@ -172,7 +172,8 @@ def test_a_batch_whose_node_has_died_is_not_carried_out_again(cluster3: ClusterH
 
 
 def test_a_batch_that_met_a_pause_is_carried_out_when_it_comes_again(cluster3: ClusterHarness) -> None:
-    body, others = b'{"operations": [{"op": "put", "key": "paused", "value": ""}]}', cluster3.others("n1")
+    body = b'{"operations": [{"op": "put", "key": "paused", "value": ""}]}'
+    others = cluster3.others("n1")
 
     def send(number: int, timeout: str = "300ms") -> int:
         headers = {"Content-Type": "application/json", "Idempotency-Key": f"paused {number}"}

@@ -118,7 +118,8 @@ def test_a_copy_that_calls_the_others_is_turned_away(original: ClusterHarness, l
 
 def fence_of(client: Client) -> int:
     """Takes a lock and gives it back."""
-    body, headers = b'{"owner": "test", "ttl": "30s"}', {"Content-Type": "application/json"}
+    body = b'{"owner": "test", "ttl": "30s"}'
+    headers = {"Content-Type": "application/json"}
     grant = client.call("POST", "/v1/locks/job", body, headers).json()
     assert client.call("DELETE", "/v1/locks/job", headers={"KV-Lock-Token": grant["token"]}).status in (200, 204)
     return int(grant["fence"])
@@ -126,7 +127,8 @@ def fence_of(client: Client) -> int:
 
 def test_copies_become_a_cluster_of_their_own(original: ClusterHarness, load: Load, tmp_path: Path) -> None:
     with closing(Client(original.http_address("n1"))) as client:
-        fence, version = fence_of(client), client.get(KEYS[0]).version
+        fence = fence_of(client)
+        version = client.get(KEYS[0]).version
         cluster_id = client.call("GET", "/v1/cluster").json()["cluster_id"]
     with closing(copied(original, tmp_path, ["n1", "n2", "n3"], "--new-cluster")) as copies:
         copies.start()

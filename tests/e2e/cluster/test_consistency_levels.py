@@ -61,7 +61,10 @@ def test_a_healthy_cluster_never_fails_whatever_the_mix(
     names = [f"mix/{keys}/{number}" for number in range(keys)]
 
     def work(number: int, client: Client) -> Counter[int]:
-        chance, over, seen, version = random.Random(number), time.monotonic() + MIXED_S, Counter[int](), ""
+        chance = random.Random(number)
+        over = time.monotonic() + MIXED_S
+        seen = Counter[int]()
+        version = ""
         while time.monotonic() < over:
             answer = _anything(chance, client, chance.choice(names), version)
             assert answer.status in {200, 404, 412}, answer
@@ -84,9 +87,11 @@ def _anything(chance: random.Random, client: Client, key: str, version: str) -> 
     level = chance.choice(LEVELS)
     count = chance.choice([None, 1, 2, 3])
     if count is not None and (level != "strong" or count > 1):
-        reading, writing = {"r": count}, {"w": count}
+        reading = {"r": count}
+        writing = {"w": count}
     else:
-        reading, writing = {}, {}
+        reading = {}
+        writing = {}
     match chance.randrange(10):
         case 0 | 1 | 2 | 3:
             return client.get(key, consistency=level, **reading)
@@ -171,7 +176,8 @@ def test_a_version_outlives_repairs_and_restarts(cluster3: ClusterHarness, clien
     for victim in cluster3.names:
         clients[victim].close()
         cluster3.kill(victim)
-        other, key = clients[cluster3.others(victim)[0]], f"etag/without-{victim}"
+        other = clients[cluster3.others(victim)[0]]
+        key = f"etag/without-{victim}"
         written[f"without-{victim}"] = until_ok(lambda other=other, key=key: other.put(key, b"value"))  # type: ignore[misc]
         cluster3.restart(victim)
         see_all(clients)

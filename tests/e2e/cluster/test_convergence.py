@@ -10,7 +10,8 @@ from tests.e2e.cluster.convergence import away, partitioned
 from tests.support.cluster_harness import ClusterHarness
 from tests.support.faulty_links import Links
 
-KEYS, CHANGES = 3_000, 1_000
+KEYS = 3_000
+CHANGES = 1_000
 LIMIT_S = 120.0
 """A bound on hanging, on a loaded machine; how quick it is, `make convergence` tells."""
 

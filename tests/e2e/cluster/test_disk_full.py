@@ -155,7 +155,8 @@ def test_a_full_disk_is_read_only_until_there_is_room(cluster: SmallDiskCluster,
 def test_deletions_are_the_way_out(cluster: SmallDiskCluster, clients: dict[str, Client]) -> None:
     """Another program has filled the disk to the last byte. They go through at every level, after restarts too; what
     they free is given back, and then the node takes writes again."""
-    n1, n2 = clients["n1"], clients["n2"]
+    n1 = clients["n1"]
+    n2 = clients["n2"]
     value = os.urandom(256 << 10)
     for number in range(60):
         until_ok(lambda number=number: n2.put(f"large/{number}", value, w=3, timeout=TIMEOUT))  # type: ignore[misc]
@@ -181,7 +182,8 @@ def test_deletions_are_the_way_out(cluster: SmallDiskCluster, clients: dict[str,
 @pytest.mark.parametrize("leave", [DISK_BYTES // 40, 0], ids=["below the reserve", "none at all"])
 def test_a_node_starts_on_a_full_disk(cluster: SmallDiskCluster, clients: dict[str, Client], leave: int) -> None:
     """It can't keep what it is told, but it can say what it has."""
-    n1, n2 = clients["n1"], clients["n2"]
+    n1 = clients["n1"]
+    n2 = clients["n2"]
     until_ok(lambda: n2.put("key", b"before", w=3, timeout=TIMEOUT))
     cluster.kill("n1")
     cluster.fill(leave)

@@ -109,7 +109,8 @@ def test_the_holder_before_is_refused_through_every_node(clients: dict[str, Clie
 
 
 def test_each_lock_counts_for_itself(clients: dict[str, Client]) -> None:
-    one, other = grant_twice(clients["n1"], "one = 1, two"), grant_twice(clients["n2"], "\U0001f512/other")
+    one = grant_twice(clients["n1"], "one = 1, two")
+    other = grant_twice(clients["n2"], "\U0001f512/other")
     write_fresh(clients["n1"], "both", one)
     assert clients["n2"].put("both", b"x", other.header(other.stale)).status == 200
     check_fenced(clients, "both", one)
@@ -150,7 +151,8 @@ def test_no_listing_shows_the_locks(clients: dict[str, Client]) -> None:
     assert clients["n1"].put("unseen", b"x", grants.header(grants.fresh), w=3).status == 200
     for client in clients.values():
         for level in ("strong", "weak", "eventual"):
-            keys, after = [], ""
+            keys = []
+            after = ""
             while True:
                 more = {"after": after} if after else {}
                 page = client.page(limit=1000, consistency=level, values="true", **more).json()

@@ -52,7 +52,8 @@ def test_all_nodes_agree_on_three_replicas_in_as_many_zones(clients5: dict[str, 
 def test_any_node_answers_for_any_key(clients5: dict[str, Client], level: str) -> None:
     for number, key in enumerate(KEYS[:10]):
         names = list(clients5)
-        writer, replicas = names[number % 5], set(clients5["n1"].replicas(key))
+        writer = names[number % 5]
+        replicas = set(clients5["n1"].replicas(key))
         value = f"{level} by {writer}".encode()
         written = clients5[writer].put(key, value, consistency=level, w=2)
         assert (written.status, set(written.replicas) <= replicas) == (200, True), written
@@ -112,7 +113,8 @@ def test_with_two_nodes_dead_the_keys_that_keep_a_majority_go_on(
         wait_until(lambda client=client: {client.states()[name] for name in dead} == {"down"}, "the dead to be seen")  # type: ignore[misc]
     assert {len(names) for names in left.values()} >= {1, 2}
     for number, (key, names) in enumerate(left.items()):
-        writer, reader = living[number % 3], living[(number + 1) % 3]
+        writer = living[number % 3]
+        reader = living[(number + 1) % 3]
         if len(names) >= 2:
             assert until_ok(lambda writer=writer, key=key: writer.put(key, b"after")).status == 200  # type: ignore[misc]
             assert until_ok(lambda reader=reader, key=key: reader.get(key)).body == b"after"  # type: ignore[misc]

@@ -92,7 +92,9 @@ class Churn:
     WRITERS = 4
 
     def __init__(self, cluster: ClusterHarness, prefix: str, names: list[str]) -> None:
-        self._cluster, self._prefix, self._names = cluster, prefix, names
+        self._cluster = cluster
+        self._prefix = prefix
+        self._names = names
         self._over = threading.Event()
         self._lock = threading.Lock()
         self.present: set[str] = set()

@@ -67,7 +67,8 @@ def wait_said(process: subprocess.Popen[bytes], words: bytes) -> None:
 
 def test_from_one_node_to_five_and_back_to_three_while_it_is_written_to(tmp_path: Path) -> None:
     with ClusterHarness(tmp_path, 1) as cluster:
-        cli, first = Cli([cluster.url("n1")]), cluster.http_address("n1")
+        cli = Cli([cluster.url("n1")])
+        first = cluster.http_address("n1")
         fill(cluster)
         strong = Stream([first], ["strong/1", "strong/2"], timeout="30s")
         eventual = Stream([first], ["eventual"], timeout="30s", consistency="eventual")
@@ -105,7 +106,8 @@ def test_from_one_node_to_five_and_back_to_three_while_it_is_written_to(tmp_path
 
 def test_a_change_outlives_its_terminal_and_its_nodes_until_it_is_aborted(tmp_path: Path) -> None:
     with ClusterHarness(tmp_path) as cluster:
-        cli, only_n1 = Cli(cluster.endpoints), Cli([cluster.url("n1")])
+        cli = Cli(cluster.endpoints)
+        only_n1 = Cli([cluster.url("n1")])
         fill(cluster)
         do(cli, f"join {cluster.add('n2', *CRAWLING)}")
         with committing(cli) as interrupted:

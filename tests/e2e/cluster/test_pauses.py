@@ -133,7 +133,9 @@ def test_a_stopped_primary_never_applies_a_step_twice(
     asked_by = cluster3.others(primary)
 
     def count(name: str) -> tuple[int, int]:
-        client, done, unknown = Client(cluster3.http_address(name)), 0, 0
+        client = Client(cluster3.http_address(name))
+        done = 0
+        unknown = 0
         while not over.is_set():
             read = client.get(key, timeout="1s")
             if read.status != 200:
@@ -159,7 +161,8 @@ def test_a_stopped_primary_never_applies_a_step_twice(
             see_all(clients)
         over.set()
         totals = [each.result() for each in counting]
-    done, unknown = sum(total[0] for total in totals), sum(total[1] for total in totals)
+    done = sum(total[0] for total in totals)
+    unknown = sum(total[1] for total in totals)
     final = {int(until_ok(lambda client=client: client.get(key)).body) for client in clients.values()}  # type: ignore[misc]
     assert len(final) == 1
     assert done <= final.pop() <= done + unknown
@@ -172,7 +175,8 @@ def _count_of(client: Client, key: str) -> int:
 
 def test_nobody_waits_for_a_primary_that_was_stopped(cluster3: ClusterHarness, clients: dict[str, Client]) -> None:
     """What was handed to it is unknown soon, and a read under a fence, which changes no value, goes to another."""
-    client, address = clients["n1"], cluster3.http_address("n1")
+    client = clients["n1"]
+    address = cluster3.http_address("n1")
     key = led_by(client, "n3", "held")
     assert client.put(key, b"before").status == 200
     granted = client.call("POST", "/v1/locks/held", b'{"owner": "o", "ttl": "60s"}', _JSON).json()

@@ -30,7 +30,8 @@ def new_id(cluster: ClusterHarness, ahead_ms: int = 0) -> str:
 
 @pytest.mark.parametrize("line", ["PUT kv/a", "DELETE kv/b", "POST incr/c", "POST append/d", "POST touch/e?ttl=1h"])
 def test_a_retry_at_any_node_gets_the_first_result_after_other_writes(cluster3: ClusterHarness, line: str) -> None:
-    name, body = line.partition("/")[2][0], b"x" if line.startswith(("PUT", "POST append")) else None
+    name = line.partition("/")[2][0]
+    body = b"x" if line.startswith(("PUT", "POST append")) else None
     with kvstore.connect(cluster3.endpoints) as client:
         client.put(name, "1")
         key = new_id(cluster3)

@@ -35,7 +35,9 @@ def roster_after_restart(reported: int | None) -> Roster:
 @pytest.mark.parametrize("reported", [None, PRECEDENCE_PROTOCOL, REQUEST_LOG_PROTOCOL])
 @pytest.mark.parametrize("request_id", [None, RequestId(1, 0, 1, 0)])
 async def test_a_request_id_is_forwarded_only_to_a_process_that_has_reported_support(reported, request_id) -> None:
-    clock, sent_to, passed_over = SystemClock(), [], []
+    clock = SystemClock()
+    sent_to = []
+    passed_over = []
     transport = SimpleNamespace(send=lambda slot, *_: sent_to.append(slot))
     ballots = BallotClock(clock, 0, 0, lambda _, done: done())
     context = Context(transport, ballots, clock, Random(0), roster_after_restart(reported))

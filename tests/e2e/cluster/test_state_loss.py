@@ -221,7 +221,8 @@ def places(cluster: ClusterHarness, what: bytes) -> list[int]:
     """Where the bytes are in the database of n3, which does not run: the last is a row's, before it may stand what a
     page held that has another use now."""
     content = (cluster.data("n3") / "kvstore.db").read_bytes()
-    found, at = [], content.find(what)
+    found = []
+    at = content.find(what)
     while at >= 0:
         found.append(at)
         at = content.find(what, at + 1)
@@ -272,7 +273,8 @@ def test_what_rots_under_a_node_that_nobody_asks(cluster: ClusterHarness, ledger
 def test_a_listing_never_leaves_out_what_is_damaged(cluster: ClusterHarness, ledger: Ledger) -> None:
     """One key and one value have rotted on n3, whose rows go, and without n1 they can't be made whole."""
     assert cluster.terminate("n3") == 0
-    database, value = cluster.data("n3") / "kvstore.db", VALUE.format(7, 1).encode()
+    database = cluster.data("n3") / "kvstore.db"
+    value = VALUE.format(7, 1).encode()
     flip(database, places(cluster, value)[-1] + len(value) // 2)
     flip(database, places(cluster, b"key/77")[0] + 5)
     cluster.restart("n3")

@@ -11,7 +11,8 @@ from tests.e2e.cluster.test_clocks import BentCluster
 from tests.support.cluster_harness import wait_until
 from tests.support.http_client import Client
 
-KEYS, VALUE = 5_000, "v" * 1_000
+KEYS = 5_000
+VALUE = "v" * 1_000
 SHORTEST_S = shortest_purge_after_s(5.0)
 KEPT = "key/kept"
 

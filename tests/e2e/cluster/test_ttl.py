@@ -104,7 +104,8 @@ def test_a_create_succeeds_through_any_node(clients: dict[str, Client], name: st
 
 
 def test_it_stays_gone_when_nodes_were_killed(cluster3: ClusterHarness, clients: dict[str, Client]) -> None:
-    key, lasting = "killed/short", "killed/long"
+    key = "killed/short"
+    lasting = "killed/long"
     assert clients["n1"].put(key, b"v", w="3", ttl="1s", timeout=TIMEOUT).status == 200
     assert clients["n1"].put(lasting, b"v", w="3", ttl="5m", timeout=TIMEOUT).status == 200
     gone(clients, key)
@@ -129,7 +130,8 @@ def test_it_stays_gone_when_nodes_were_killed(cluster3: ClusterHarness, clients:
 
 
 def test_a_write_without_ttl_keeps_the_value_for_ever(clients: dict[str, Client]) -> None:
-    key, witness = "kept/key", "kept/witness"
+    key = "kept/key"
+    witness = "kept/witness"
     assert clients["n1"].put(witness, b"short", ttl="1s", timeout=TIMEOUT).status == 200
     assert clients["n1"].put(key, b"short", ttl="1s", timeout=TIMEOUT).status == 200
     assert clients["n3"].put(key, b"long", timeout=TIMEOUT).status == 200

@@ -22,7 +22,8 @@ from tests.support.http_client import Answer, Client, see_all
 from tests.support.repository import ROOT
 from tests.support.steady_load import TIMEOUT_S, SteadyLoad
 
-RELEASE, BEFORE_REQUEST_IDS = "4faefa2", "4ccdb3c"
+RELEASE = "4faefa2"
+BEFORE_REQUEST_IDS = "4ccdb3c"
 REPOSITORY = ROOT
 
 
@@ -31,7 +32,8 @@ class MixedCluster(ClusterHarness):
 
     def __init__(self, folder: Path, source: Path, module: str = "cli") -> None:
         super().__init__(folder)
-        self._source, self._module = source, module
+        self._source = source
+        self._module = module
         self.old = set(self.names)
 
     def spawn(self, name: str) -> None:
@@ -66,7 +68,8 @@ class MixedCluster(ClusterHarness):
 
 def source_of(release: str, folder: Path) -> Path:
     """Unpack the source of that commit below the folder, or skip the test."""
-    git, source = ["git", "-C", str(REPOSITORY)], folder / "release"
+    git = ["git", "-C", str(REPOSITORY)]
+    source = folder / "release"
     try:
         subprocess.run([*git, "cat-file", "-e", f"{release}^{{commit}}"], check=True)
     except (FileNotFoundError, subprocess.CalledProcessError):
@@ -117,7 +120,8 @@ def test_the_release_is_upgraded_and_taken_back_until_members_change(cluster: Mi
     wait_until(lambda: cluster.change("GET", "progress").json()["state"] == "done", "the change to be done")
 
     assert cluster.terminate("n3") == 0
-    database, said_before = (cluster.data("n3") / "kvstore.db").read_bytes(), cluster.log("n3")
+    database = (cluster.data("n3") / "kvstore.db").read_bytes()
+    said_before = cluster.log("n3")
     cluster.old.add("n3")
     cluster.spawn("n3")
     assert cluster.exit_code("n3") == 1

@@ -16,7 +16,8 @@ import pytest
 
 from tests.support.faulty_links import Links
 
-VOTES_MIN, FAULTS_MIN = 500, 3
+VOTES_MIN = 500
+FAULTS_MIN = 3
 CANDIDATES = 4
 AT_ONCE = 24
 SECTIONS_MIN = 10
@@ -67,7 +68,8 @@ async def faults(links: Links, were_enough: asyncio.Event, is_over: asyncio.Even
 async def test_every_vote_has_one_winner(links: Links) -> None:
     winners: defaultdict[str, Counter[str]] = defaultdict(Counter)
     decided_here: Counter[str] = Counter()
-    were_enough, is_over = asyncio.Event(), asyncio.Event()
+    were_enough = asyncio.Event()
+    is_over = asyncio.Event()
     numbers = itertools.count()
     async with aiohttp.ClientSession(
         connector=aiohttp.TCPConnector(limit=0), timeout=aiohttp.ClientTimeout(total=10)
@@ -120,7 +122,8 @@ async def test_never_two_holders_while_links_are_cut_and_nodes_die(links: Links)
 
         async def work(name: str) -> None:
             while not were_enough.is_set() or min(sections[lock] for lock in locks) < SECTIONS_MIN:
-                lock, node = chance.choice(locks), chance.choice(links.names)
+                lock = chance.choice(locks)
+                node = chance.choice(links.names)
                 url = links.url(node, f"/v1/locks/{lock}?timeout=2s")
                 wish = {"owner": name, "ttl": f"{ttl_s:g}s", "wait": "2s"}
                 sent_s = time.monotonic()
@@ -152,7 +155,8 @@ async def test_never_two_holders_while_links_are_cut_and_nodes_die(links: Links)
                 except (aiohttp.ClientError, TimeoutError):
                     continue
 
-        were_enough, is_over = asyncio.Event(), asyncio.Event()
+        were_enough = asyncio.Event()
+        is_over = asyncio.Event()
         troubles = asyncio.get_running_loop().create_task(faults(links, were_enough, is_over))
         await asyncio.gather(*(work(f"w{number}") for number in range(10)))
         is_over.set()

@@ -116,7 +116,8 @@ def test_a_node_that_is_cut_off_says_so_and_the_client_moves_on(cluster: Links, 
 
 
 def test_the_command_shows_events_or_runs_another_for_each(cluster: Links, db: kvstore.Client) -> None:
-    cli, script = Cli(cluster.endpoints), 'echo "$KVSTORE_EVENT_KIND $KVSTORE_EVENT_KEY $(cat)"; exit 1'
+    cli = Cli(cluster.endpoints)
+    script = 'echo "$KVSTORE_EVENT_KIND $KVSTORE_EVENT_KEY $(cat)"; exit 1'
     with (
         cli.started("watch", "cli/", "--values") as shows,
         cli.started("watch", "cli/", "--", "sh", "-c", script) as runs,
@@ -141,7 +142,8 @@ def test_the_command_shows_events_or_runs_another_for_each(cluster: Links, db: k
 
 @needs_chromium
 def test_the_page_shows_a_prefix_live(cluster: Links, db: kvstore.Client, tmp_path: Path) -> None:
-    page, shown = (repository.ROOT / "examples/live.html").read_bytes(), queue.Queue()
+    page = (repository.ROOT / "examples/live.html").read_bytes()
+    shown = queue.Queue()
 
     class Handler(http.server.BaseHTTPRequestHandler):
         def do_GET(self) -> None:

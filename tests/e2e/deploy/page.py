@@ -15,7 +15,8 @@ from tests.support.deployment_files import ROOT
 ADDRESSES = ("10.0.0.1", "10.0.0.2", "10.0.0.3")
 """Of the nodes, on the page and in the samples."""
 FIRST_STEPS = ("The command line", "The root token")
-APPLICATION, RESTORE = "A token for each application", "Bring a backup back"
+APPLICATION = "A token for each application"
+RESTORE = "Bring a backup back"
 ON_MACHINES = ("Three machines", "Install", "Start", APPLICATION, "Monitoring", "Backups", "New certificates")
 BLOCKS = {
     section.partition("\n")[0]: re.findall(r"^```\w*\n(.*?)^```", section, re.MULTILINE | re.DOTALL)
@@ -53,7 +54,8 @@ class Shell:
 
     def __call__(self, commands: str) -> str:
         """What they write."""
-        commands, said = filled_in(commands, self._own), ""
+        commands = filled_in(commands, self._own)
+        said = ""
         print(commands)
         print(f"{{ {commands}\n}} </dev/null; (exit $?); echo {_PROMPT}", file=self._bash.stdin, flush=True)
         for line in self._bash.stdout or ():

@@ -37,7 +37,8 @@ def running(name: str, node: str, authority: Authority, folder: Path) -> Iterato
     program = shutil.which(name, path=f"{os.environ['PATH']}:/usr/sbin")
     if program is None:
         pytest.skip(f"there is no {name} here (apt-get install {name})")
-    ports, issued = PortBlock(), authority.node("proxy")
+    ports = PortBlock()
+    issued = authority.node("proxy")
     shutil.copy(issued.key, f"{issued.cert}.key")
     own = {f"{address}:7001": node for address in ADDRESSES} | UNPRIVILEGED_HAPROXY
     own |= {"*:443": f"127.0.0.1:{ports.base}", f"/etc/{name}/kvstore": str(authority.cert.parent)}

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from tests.support.repository import ROOT
-
 import os
 import subprocess
 import sys
@@ -11,6 +9,8 @@ import sysconfig
 from pathlib import Path
 
 import pytest
+
+from tests.support.repository import ROOT
 
 SCRIPT = ROOT / "deploy" / "choose_python.py"
 NAME = f"python{sys.version_info.major}.{sys.version_info.minor}"

@@ -56,7 +56,8 @@ def test_the_page_leads_to_a_closed_cluster_that_is_watched_and_backed_up(shell:
 def check_monitoring(folder: Path) -> None:
     """Asks as Prometheus is told to: each node has the metrics that the alerts read."""
     config = yaml.safe_load((folder / "prometheus.yml").read_text())
-    (job,), (alerts,) = config["scrape_configs"], config["rule_files"]
+    (job,) = config["scrape_configs"]
+    (alerts,) = config["rule_files"]
     tls = ssl.create_default_context(cafile=folder / job["tls_config"]["ca_file"])
     headers = {"Authorization": "Bearer " + (folder / job["authorization"]["credentials_file"]).read_text().strip()}
     watched = set(re.findall(r"kvstore_\w+", (folder / alerts).read_text()))

@@ -31,8 +31,10 @@ NUMBERS = count(1000)
 
 REST = " HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {token}\r\n"
 PUT, GET, HEAD, DELETE = (f"{method} /v1/kv/mallory/outer{REST}" for method in ("PUT", "GET", "HEAD", "DELETE"))
-STRANGER, FORBIDDEN = PUT.partition("Authorization")[0], f"PUT /v1/kv/alice/outer{REST}"
-CHUNKED, EXPECT = "Transfer-Encoding: chunked\r\n", "Expect: 100-continue\r\n"
+STRANGER = PUT.partition("Authorization")[0]
+FORBIDDEN = f"PUT /v1/kv/alice/outer{REST}"
+CHUNKED = "Transfer-Encoding: chunked\r\n"
+EXPECT = "Expect: 100-continue\r\n"
 UPGRADE = "Connection: Upgrade\r\nUpgrade: websocket\r\n"
 AS_BODY = "Content-Length: {size}\r\n\r\n{hidden}"
 AS_CHUNK = "\r\n{size:x}\r\n{hidden}\r\n0\r\n\r\n"
@@ -203,7 +205,8 @@ def test_keys_come_through_as_they_are(proxy: Door, node: Door) -> None:
 
 def test_the_etag_of_a_read_satisfies_a_conditional_write(proxy: Door) -> None:
     """The client accepts compression, and the proxy's main configuration turns it on."""
-    path, page = f"/v1/kv/alice/{next(NUMBERS)}", "<p>A page of some length.</p>" * 20
+    path = f"/v1/kv/alice/{next(NUMBERS)}"
+    page = "<p>A page of some length.</p>" * 20
     common = {"Authorization": f"Bearer {proxy.tokens['alice']}", "Accept-Encoding": "gzip"}
 
     def send(method: str, conditions: dict[str, str]) -> tuple[int, str]:
@@ -220,7 +223,8 @@ def test_the_etag_of_a_read_satisfies_a_conditional_write(proxy: Door) -> None:
 
 
 def test_who_hangs_up_leaves_the_line_for_a_lock(proxy: Door, node: Door) -> None:
-    path, wish = f"/v1/locks/{next(NUMBERS)}", json.dumps({"owner": "a", "ttl": "1h", "wait": "10m"})
+    path = f"/v1/locks/{next(NUMBERS)}"
+    wish = json.dumps({"owner": "a", "ttl": "1h", "wait": "10m"})
     assert node.ask("root", "POST", path, wish)[0] == 201
 
     def waiters() -> int:

@@ -42,7 +42,8 @@ def clone(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def machines() -> Iterator[dict[str, str]]:
     """The containers of three machines and the user's own, by address, on a network of their own."""
     run(["docker", "build", "-t", MACHINE, "tests/docker/machine"])
-    network, found = f"kvstore-test-machines-{os.getpid()}", {}
+    network = f"kvstore-test-machines-{os.getpid()}"
+    found = {}
     with ExitStack() as stack:
         run(["docker", "network", "create", network])
         stack.callback(run, ["docker", "network", "rm", network])

@@ -78,7 +78,8 @@ def cases() -> Iterator[dict[str, Any]]:
 
 @pytest.mark.skipif(shutil.which("promtool") is None, reason="promtool is not installed")
 def test_alerts_fire_for_their_trouble_and_for_nothing_else(tmp_path: Path) -> None:
-    file, rules = tmp_path / "cases.yml", str(DEPLOY / "prometheus/alerts.yml")
+    file = tmp_path / "cases.yml"
+    rules = str(DEPLOY / "prometheus/alerts.yml")
     file.write_text(json.dumps({"rule_files": [rules], "evaluation_interval": "30m", "tests": list(cases())}))
 
     ended = subprocess.run(["promtool", "test", "rules", str(file)], capture_output=True, text=True, check=False)

@@ -20,7 +20,8 @@ ROOMY = '[any]\nfailures_max = 0.5\n[requests."GET /v1/kv [strong]"]\nrequests_m
 
 
 def test_nodes_are_killed_promises_hold_and_the_report_is_by_level(tmp_path: Path) -> None:
-    ports, thresholds = PortBlock(), tmp_path / "thresholds.toml"
+    ports = PortBlock()
+    thresholds = tmp_path / "thresholds.toml"
     thresholds.write_text(ROOMY)
     options = ("--profile", "chaos", "--time", "10s", "--users", "12", "--base-port", str(ports.base))
     try:

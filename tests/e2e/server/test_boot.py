@@ -45,10 +45,8 @@ class NamedCluster(ClusterHarness):
     def spawn(self, name: str) -> None:
         """Start a new process, because a forked one cannot preload a library."""
         with self._log(name).open("ab") as log:
-            command, environment = (
-                kvstore_command("serve", *self._arguments(name)),
-                clean_environment(**self.environment),
-            )
+            command = kvstore_command("serve", *self._arguments(name))
+            environment = clean_environment(**self.environment)
             self._processes[name] = subprocess.Popen(command, env=environment, stdout=log, stderr=log)
 
 
@@ -79,7 +77,8 @@ def test_a_cluster_forms_when_its_names_appear_late_and_resolve_slowly(named: Na
 
 
 def test_a_node_waits_until_its_certificate_is_valid(tmp_path: Path) -> None:
-    authority, both = Authority(tmp_path / "certs"), tmp_path / "certificate-and-key.pem"
+    authority = Authority(tmp_path / "certs")
+    both = tmp_path / "certificate-and-key.pem"
 
     def install_certificate(valid_in: timedelta) -> None:
         issued = authority.node("n1", since=datetime.now(UTC) + authority_module._BACKDATED + valid_in)

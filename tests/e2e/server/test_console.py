@@ -116,7 +116,8 @@ def test_replicas_are_compared_page_by_page_without_what_is_deleted(cluster: Lin
     until_ok(lambda: ask(cluster, "DELETE", kv_path("app/gone", w="all")))
 
     def go_through() -> None:
-        found, after = [], ""
+        found = []
+        after = ""
         while after is not None:
             told = ask(
                 cluster, "GET", "/v1/replicas?" + urlencode({"prefix": "app/", "limit": 1, "after": after})
@@ -134,7 +135,8 @@ def test_the_first_page_leads_to_the_slow_node_the_stuck_lock_and_the_odd_key(pa
     put(cluster, "price", b"new", w="quorum")
     cluster.heal()
     put(cluster, "healed", b"")
-    wish, answers = {"owner": MARKUP, "ttl": "10m"}, []
+    wish = {"owner": MARKUP, "ttl": "10m"}
+    answers = []
 
     def is_granted() -> bool:
         answers.append(ask(cluster, "POST", "/v1/locks/nightly", wish))

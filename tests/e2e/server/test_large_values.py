@@ -63,7 +63,8 @@ def test_requests_load_only_a_few_large_values_at_a_time(node: ClusterHarness) -
 
 
 def test_versions_that_a_transaction_creates_count_towards_its_limits(node: ClusterHarness) -> None:
-    put, append = {"op": "put", "key": "log", "value": "x" * 3 * MIB}, {"op": "append", "key": "log", "value": "y"}
+    put = {"op": "put", "key": "log", "value": "x" * 3 * MIB}
+    append = {"op": "append", "key": "log", "value": "y"}
     for operations, limit in ([append, {"op": "get", "key": "log"}] * 400, 16 * MIB), ([append] * 900, 1 << 30):
         refused = call(node, "POST", "/v1/txn", [put, *operations])
         assert (refused.status, refused.json()["limit"], refused.json()["outcome"]) == (413, limit, "not-applied")
@@ -82,7 +83,8 @@ def test_a_retry_gets_the_first_response_although_the_values_have_grown(node: Cl
 
 @pytest.mark.parametrize("path", ["/v1/txn", "/v1/batch"])
 def test_the_limit_counts_values_and_not_their_json(node: ClusterHarness, path: str) -> None:
-    value, key = "\0" * (3 * MIB - 2) + '\\"', f"zeros{path}"
+    value = "\0" * (3 * MIB - 2) + '\\"'
+    key = f"zeros{path}"
     assert call(node, "POST", path, [{"op": "put", "key": key, "value": value}]).status == 200
     too_much = [{"op": "put", "key": key, "value": "x" * size} for size in [4 * MIB] * 4 + [1]]
     assert call(node, "POST", path, too_much).json()["limit"] == 16 * MIB

@@ -133,7 +133,8 @@ class Users:
         self._pool.shutdown()
 
     def _run(self, address: str, number: int) -> None:
-        client, body = Client(address), bytes(100_000)
+        client = Client(address)
+        body = bytes(100_000)
         while not self._over.is_set():
             try:
                 answer = client.put(f"drain/{number}", body) if number % 2 else client.get(f"drain/{number - 1}")

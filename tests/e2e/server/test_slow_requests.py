@@ -113,7 +113,8 @@ def test_the_log_names_cause_and_node(
 def test_trace_reads_unless_told_to_write(cluster3: Links, clients: Clients) -> None:
     def trace_a_new_key() -> None:
         see_all(clients)
-        cli, key = Cli(cluster3.endpoints[:1]), led_by(clients["n1"], "n2", uuid4().hex)
+        cli = Cli(cluster3.endpoints[:1])
+        key = led_by(clients["n1"], "n2", uuid4().hex)
         absent = cli("trace", key, KVSTORE_WRITE="no")
         assert absent.code == 0, absent.err
         assert (absent.json()["status"], clients["n1"].get(key).status) == (404, 404)
@@ -133,7 +134,8 @@ def test_trace_reads_unless_told_to_write(cluster3: Links, clients: Clients) -> 
 def test_a_slow_replica_is_blamed_only_where_it_is_waited_for(cluster3: Links, clients: Clients) -> None:
     def write_past_a_held_disk() -> None:
         see_all(clients)
-        cli, key = Cli(cluster3.endpoints[:1]), led_by(clients["n1"], "n1", uuid4().hex)
+        cli = Cli(cluster3.endpoints[:1])
+        key = led_by(clients["n1"], "n1", uuid4().hex)
         until_ok(lambda: clients["n1"].put(key, b"n3 takes writes", w="all"))
         with held_disk(cluster3, "n3"):
             failed = cli("trace", key, "--write", "v", "-w", "all", "--timeout", "500ms")
@@ -148,7 +150,8 @@ def test_a_slow_replica_is_blamed_only_where_it_is_waited_for(cluster3: Links, c
 
 def test_a_story_of_several_steps_has_no_rows_of_other_requests(cluster3: Links, clients: Clients) -> None:
     see_all(clients)
-    key, is_over = led_by(clients["n1"], "n2", uuid4().hex), threading.Event()
+    key = led_by(clients["n1"], "n2", uuid4().hex)
+    is_over = threading.Event()
 
     def read_beside() -> None:
         with closing(Client(cluster3.http_address("n1"))) as client:

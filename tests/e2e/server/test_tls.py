@@ -132,7 +132,8 @@ def test_who_calls_as_a_node_needs_that_nodes_certificate(
 
 def test_who_is_called_as_a_node_needs_that_nodes_certificate(tmp_path: Path) -> None:
     authority = Authority(tmp_path / "certs")
-    other, tls = authority.node("n3"), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    other = authority.node("n3")
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     tls.load_cert_chain(other.cert, other.key)
     with closing(encrypt(ClusterHarness(tmp_path, 2), authority)) as cluster:
         with socket.create_server(("127.0.0.1", int(cluster.peer_address("n2").split(":")[1]))) as server:
@@ -223,7 +224,8 @@ def test_a_connection_ends_with_its_certificate(node: ClusterHarness, authority:
 
 def test_a_bad_replacement_is_logged_and_a_good_one_taken_up(node: ClusterHarness, authority: Authority) -> None:
     expiry = 'tls_certificate_expiry_timestamp_seconds{port="http"}'
-    before, file = metric(node, expiry), authority.folder / "n1.pem"
+    before = metric(node, expiry)
+    file = authority.folder / "n1.pem"
     file.write_bytes(file.read_bytes()[:300])
     logged(node, "n1", "is cut off")
     assert metric(node, expiry) == before

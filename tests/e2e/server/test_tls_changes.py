@@ -19,7 +19,8 @@ from tests.support.cluster_harness import ClusterHarness, wait_until
 from tests.support.steady_load import PAUSE_S, TIMEOUT_S
 from tests.support.tls_cluster import Overheard, ask, dial, encrypt, logged, request, trusting
 
-KEY, VALUE = "app/salaries", b"nobody else's business"
+KEY = "app/salaries"
+VALUE = b"nobody else's business"
 
 
 @contextmanager
@@ -53,7 +54,8 @@ def roll(cluster: ClusterHarness, *flags: str) -> None:
 
 
 def test_from_plain_and_open_to_tls_and_tokens(tmp_path: Path) -> None:
-    authority, root = Authority(tmp_path / "certs"), tmp_path / "root"
+    authority = Authority(tmp_path / "certs")
+    root = tmp_path / "root"
     root.write_text("the-root-token-of-this-test")
     with Overheard(tmp_path) as cluster:
         made = Cli(cluster.endpoints)("token", "create", "app", "--allow", "read:app/", "--allow", "write:app/")
@@ -71,8 +73,11 @@ def test_from_plain_and_open_to_tls_and_tokens(tmp_path: Path) -> None:
 
 
 def test_from_one_authority_to_another_and_to_a_certificate_that_expires(tmp_path: Path) -> None:
-    old, new = Authority(tmp_path / "old"), Authority(tmp_path / "new")
-    both, trusted, current = tmp_path / "both.pem", tmp_path / "trusted.pem", tmp_path / "current"
+    old = Authority(tmp_path / "old")
+    new = Authority(tmp_path / "new")
+    both = tmp_path / "both.pem"
+    trusted = tmp_path / "trusted.pem"
+    current = tmp_path / "current"
     both.write_bytes(old.cert.read_bytes() + new.cert.read_bytes())
     trusted.write_bytes(old.cert.read_bytes())
     current.symlink_to(old.folder)
@@ -80,7 +85,8 @@ def test_from_one_authority_to_another_and_to_a_certificate_that_expires(tmp_pat
     for name in cluster.names:
         cluster.node_flags[name] += ["--peer-tls-ca", str(trusted), "--tls-client-ca", str(trusted)]
         new.node(name)
-    app, steps = new.client("app"), count(1)
+    app = new.client("app")
+    steps = count(1)
 
     def all_have_it() -> None:
         step = next(steps)
@@ -107,8 +113,10 @@ def test_from_one_authority_to_another_and_to_a_certificate_that_expires(tmp_pat
 
 def let_expire(cluster: ClusterHarness, authority: Authority) -> None:
     """n2 has called n1 under its last certificate, and must not go on taking it for a node that works."""
-    lost, expired = "no connection to peer", "this node's own certificate has expired"
-    before, lives_s = cluster.log("n2").count(lost), (2**power for power in count(1))
+    lost = "no connection to peer"
+    expired = "this node's own certificate has expired"
+    before = cluster.log("n2").count(lost)
+    lives_s = (2**power for power in count(1))
     ends = datetime.now(UTC)
 
     def is_cut() -> bool:

@@ -62,7 +62,8 @@ def test_a_token_expires(cluster: Links) -> None:
 
 
 def test_who_waits_for_a_lock_does_not_get_it_once_his_token_is_revoked(cluster: Links) -> None:
-    token, path = make(cluster, "waiter"), "/v1/locks/job"
+    token = make(cluster, "waiter")
+    path = "/v1/locks/job"
     held = ask(cluster, "n1", ROOT, "POST", path, owner="first", ttl="5m").json()["token"]
     with ThreadPoolExecutor() as pool, closing(Client(cluster.http_address("n1"))) as client:
         waiting = pool.submit(ask, cluster, "n1", token, "POST", path, owner="second", wait="25s", ttl="5m")

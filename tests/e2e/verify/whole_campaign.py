@@ -32,7 +32,8 @@ from tests.e2e.verify import campaign
 from tests.simulation import faults
 from tests.simulation.campaign import SHOWN_MAX, Totals, one
 
-SEEDS, MINUTES = 10_000, 240.0
+SEEDS = 10_000
+MINUTES = 240.0
 SEEDS_PER_PROCESS = 200
 """Then a new one takes over: what the simulator leaves behind in a process does not add up."""
 TOLD_MAX = 20
@@ -91,12 +92,15 @@ def simulated(options: argparse.Namespace, clock: Clock) -> Line:
             say(f"{ended.broken}\n")
         if totals.seeds % every == 0:
             say(f"{totals.seeds:,} of {options.seeds:,} seeds, {len(totals.broken)} violated")
-    result, code = "valid", ExitCode.DONE
+    result = "valid"
+    code = ExitCode.DONE
     if totals.seeds < options.seeds:
-        result, code = f"NOT ALL: {totals.seeds:,} when the time was over", ExitCode.UNEXPECTED
+        result = f"NOT ALL: {totals.seeds:,} when the time was over"
+        code = ExitCode.UNEXPECTED
     if totals.broken:
         seeds = ", ".join(str(ended.seed) for ended in totals.broken[:SHOWN_MAX])
-        result, code = f"VIOLATED by {len(totals.broken):,}: {seeds}", ExitCode.VIOLATION
+        result = f"VIOLATED by {len(totals.broken):,}: {seeds}"
+        code = ExitCode.VIOLATION
     numbers = (
         f"{totals.simulated_s / 3600:,.1f} h simulated, {totals.operations:,} operations, {totals.frames:,} frames"
     )

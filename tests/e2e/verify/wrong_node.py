@@ -29,7 +29,8 @@ class WrongNode:
     def __init__(self, target: str, flaw: str) -> None:
         """target: the real node, http://HOST:PORT."""
         assert flaw in FLAWS
-        self._target, self._flaw = target, flaw
+        self._target = target
+        self._flaw = flaw
         self._dice = random.Random(5)
         self._old: dict[str, web.Response] = {}
         self._granted = 0

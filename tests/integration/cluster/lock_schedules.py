@@ -42,9 +42,11 @@ async def run_schedule(seed: int) -> None:
     async def client(name: str) -> None:
         nonlocal sections
         while loop.time() < ends_s:
-            lock, at = chance.choice(locks), chance.randrange(3)
+            lock = chance.choice(locks)
+            at = chance.randrange(3)
             locker = Locker(cluster, name, ttl_s=chance.choice((1.0, 3.0, 8.0)))
-            began_s, wait_s = loop.time(), chance.choice((0.0, 2.0, 20.0))
+            began_s = loop.time()
+            wait_s = chance.choice((0.0, 2.0, 20.0))
             outcome = await locker.acquire(at, lock, wait_s=wait_s, timeout_s=2.0)
             if not isinstance(outcome, LockGranted):
                 await asyncio.sleep(chance.random())
@@ -62,7 +64,8 @@ async def run_schedule(seed: int) -> None:
                 raise Violation(f"{name} and {other[0]} hold {lock} at once (seed {seed})")
             if outcome.fence <= fences[lock]:
                 raise Violation(f"the fences of {lock} don't grow (seed {seed})")
-            holds[lock], fences[lock] = (name, until_s), outcome.fence
+            holds[lock] = (name, until_s)
+            fences[lock] = outcome.fence
             sections += 1
             if chance.random() < 0.2:
                 continue  # it dies, or sleeps for ever

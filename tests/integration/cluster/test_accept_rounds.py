@@ -158,8 +158,12 @@ async def test_a_write_to_all_replicas_says_how_many_have_it_when_one_is_silent(
 async def test_what_a_replica_says_of_a_round() -> None:
     """It grants what it can, once all of it is in memory, and is truthful about the rest and about the next ballot."""
     cluster = await form_cluster()
-    node, other = cluster.nodes[1], cluster.nodes[2]
-    plain, cold, promised, again = b"plain", b"cold", b"promised", b"again"
+    node = cluster.nodes[1]
+    other = cluster.nodes[2]
+    plain = b"plain"
+    cold = b"cold"
+    promised = b"promised"
+    again = b"again"
     for key in (plain, promised, again):
         await cluster.ask(1, Read(key, value=True))  # which brings it into memory
     sent = []
@@ -355,7 +359,8 @@ async def test_a_round_ends_with_its_last_write() -> None:
     """Nothing is watched any longer, and a replica that never answers holds on to no values."""
     cluster, keys = await prepared(5)
     cluster.network.treat(Fate.SILENT, target=2)
-    sweeper, under_way = cluster.nodes[0].context.sweeper, []
+    sweeper = cluster.nodes[0].context.sweeper
+    under_way = []
     add = sweeper.add
     sweeper.add = lambda item: (under_way.append(item), add(item))  # type: ignore[method-assign,assign,func-returns-value]
     versions(await put_all(cluster, keys, b"after"))
@@ -370,7 +375,8 @@ async def test_a_round_ends_with_its_last_write() -> None:
 async def test_a_function_that_fails_does_not_hold_up_the_others() -> None:
     """They were gathered and never sent, and their keys closed for ever. It alone waits for its deadline."""
     cluster, keys = await prepared(5)
-    primary, loop = cluster.nodes[0].primary, asyncio.get_running_loop()
+    primary = cluster.nodes[0].primary
+    loop = asyncio.get_running_loop()
     ended: list[Computed | Unavailable | Overloaded | Unknown] = []
 
     def fail(value: bytes | None, now_ms: int) -> bytes | None:
@@ -428,7 +434,8 @@ async def test_a_write_whose_next_step_fails_does_not_hold_up_the_others(monkeyp
         raise RuntimeError("this one fails")
 
     monkeypatch.setattr(Primary, "converse", fail)
-    primary, deadline_s = cluster.nodes[0].primary, asyncio.get_running_loop().time() + 1
+    primary = cluster.nodes[0].primary
+    deadline_s = asyncio.get_running_loop().time() + 1
     primary.submit(batch_of_one(keys[0], Put(b"after", ""), 2, deadline_s, lambda outcome: None))
     versions(await put_all(cluster, keys[1:], b"after", timeout_s=1))
     assert all(cluster.values_on_disk(key)[:2] == [b"after"] * 2 for key in keys[1:])
@@ -450,8 +457,10 @@ async def test_what_is_no_value_counts_as_well(monkeypatch: pytest.MonkeyPatch) 
     """Content types and fences may be longer than values: thousands of them would not fit a frame."""
     monkeypatch.setattr(rounds, "ROUND_BYTES_MAX", 10_000)
     cluster, keys = await prepared(40)
-    primary, deadline_s = cluster.nodes[0].primary, asyncio.get_running_loop().time() + 5
-    said, ended = watch(cluster), list[Outcome]()
+    primary = cluster.nodes[0].primary
+    deadline_s = asyncio.get_running_loop().time() + 5
+    said = watch(cluster)
+    ended = list[Outcome]()
     for key in keys:
         primary.submit(batch_of_one(key, Put(b"", "x" * 1_000), 2, deadline_s, ended.append))
     await until(lambda: len(ended) == 40, 2)

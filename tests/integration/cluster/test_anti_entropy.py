@@ -124,7 +124,8 @@ async def test_equal_replicas_exchange_only_roots_and_one_of_two_asks() -> None:
 async def test_what_a_comparison_of_many_keys_moves() -> None:
     """Equal: a few bytes a partition. Different: 2 KiB for each partition that is, and a leaf for each key that is."""
     keys = [b"user/%07d" % number for number in range(20_000)]
-    base, trees = MemoryFolder(), HashTrees(64, {})
+    base = MemoryFolder()
+    trees = HashTrees(64, {})
     for number, key in enumerate(keys, start=1):
         base.states[key] = ReplicaState(number, Record(number, number, False, b"value"))
         leaf, total = trees.exchange(hash_of(key), 0, digest(key, number))
@@ -449,7 +450,8 @@ async def test_a_replica_that_recovers_is_left_alone_and_leaves_others_alone(bar
 
 async def test_a_replica_without_room_is_not_pressed_and_gives_what_it_has() -> None:
     cluster = await form()
-    newer_there, newer_here = new_record(cluster), new_record(cluster)
+    newer_there = new_record(cluster)
+    newer_here = new_record(cluster)
     await plant(cluster, b"there", newer_there, [2])
     await plant(cluster, b"here", newer_here, [0])
     cluster.nodes[2].engine.folder.bytes_free = 1 << 10
@@ -719,7 +721,8 @@ async def test_with_one_peer_there_is_one_comparison_at_a_time() -> None:
 async def test_no_reply_shows_what_is_not_on_disk() -> None:
     cluster = await form_cluster()
     node = cluster.nodes[1]
-    leaf, partition = node.trees.leaf_of(b"key"), node.trees.partition_of(b"key")
+    leaf = node.trees.leaf_of(b"key")
+    partition = node.trees.partition_of(b"key")
     empty = pack([0] * LEAVES)
     node.disk.clear()
     asyncio.get_running_loop().create_task(cluster.ask(1, Accept(b"key", new_record(cluster), NONE))).add_done_callback(
@@ -795,7 +798,8 @@ async def test_a_leaf_whose_sum_is_wrong_is_summed_up_anew() -> None:
 
 async def test_the_ledger_says_how_partitions_stand() -> None:
     cluster = await form()
-    first, last = cluster.nodes[0].anti_entropy.ledger, cluster.nodes[2].anti_entropy.ledger
+    first = cluster.nodes[0].anti_entropy.ledger
+    last = cluster.nodes[2].anti_entropy.ledger
     cluster.network.treat(Fate.UNSENT, *COMPARING)
     assert (first.standing(), first.last_round_s) == ((0, 0, 8), None)
     cluster.network.heal()

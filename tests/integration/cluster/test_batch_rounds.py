@@ -111,7 +111,8 @@ async def test_new_keys_take_two_messages_to_each_replica() -> None:
 async def test_a_new_key_that_a_batch_names_twice_is_written_twice() -> None:
     cluster, keys = await led_by_node_0()
     outcomes = await put(cluster, [*keys, keys[3]], b"first")
-    earlier, later = outcomes[3], outcomes[COUNT]
+    earlier = outcomes[3]
+    later = outcomes[COUNT]
     assert isinstance(earlier, Written)
     assert isinstance(later, Written)
     assert earlier.version < later.version
@@ -138,10 +139,12 @@ async def test_a_key_with_fences_goes_its_own_way_and_keeps_them() -> None:
 
 async def test_two_batches_of_the_same_keys_take_turns() -> None:
     cluster, keys = await prepared()
-    first, second = begin(cluster, keys, b"first"), begin(cluster, keys, b"second")
+    first = begin(cluster, keys, b"first")
+    second = begin(cluster, keys, b"second")
     await asyncio.sleep(1.0)
     for place, key in enumerate(keys):
-        earlier, later = first[place], second[place]
+        earlier = first[place]
+        later = second[place]
         assert isinstance(earlier, Written)
         assert isinstance(later, Written)
         assert earlier.version < later.version
@@ -150,8 +153,11 @@ async def test_two_batches_of_the_same_keys_take_turns() -> None:
 
 async def test_a_round_is_cut_where_its_values_are_large() -> None:
     cluster, keys = await prepared()
-    said, value = watch(cluster), bytes(ROUND_BYTES_MAX // 4)
-    puts, told, node = [(key, Put(value, "")) for key in keys], Told(), cluster.nodes[0]
+    said = watch(cluster)
+    value = bytes(ROUND_BYTES_MAX // 4)
+    puts = [(key, Put(value, "")) for key in keys]
+    told = Told()
+    node = cluster.nodes[0]
     node.primary.submit(Batch(puts, 2, node.clock.monotonic_s() + 5.0, told), range(COUNT))
     await asyncio.sleep(1.0)
     assert all(isinstance(told[place], Written) for place in range(COUNT))
@@ -173,7 +179,8 @@ async def test_those_that_one_replica_leaves_out_do_not_scatter_the_others() -> 
 async def test_a_slow_replica_holds_on_to_nothing_of_a_batch_that_has_ended() -> None:
     """Its answer is waited for all the same; with a disk that hangs that may be thousands of batches."""
     cluster, keys = await prepared()
-    transport, rounds = cluster.nodes[0].context.transport, []
+    transport = cluster.nodes[0].context.transport
+    rounds = []
     send = transport.send
 
     def keep(slot: int, request: Request, on_answer: OnAnswer) -> None:
@@ -212,7 +219,9 @@ async def test_batches_in_trouble(seed: int) -> None:
     called not applied was never sent, no key stays taken, and no ballot of a key bears two writes."""
     random = Random(seed)
     cluster = await form_cluster(random.choice([3, 5]), replicas=3)
-    nodes, loop, network = cluster.nodes, asyncio.get_running_loop(), cluster.network
+    nodes = cluster.nodes
+    loop = asyncio.get_running_loop()
+    network = cluster.network
     written = overhear_writes(cluster)
     for node in nodes:
         node.replica.states.cache._bytes_max = random.choice([1, 20_000, 1 << 24])
@@ -221,7 +230,8 @@ async def test_batches_in_trouble(seed: int) -> None:
         if random.random() < 0.35:
             kinds = random.choice([(), (AcceptMany,), (Accept,), (Prepare,), (ForwardMany,), (Forward,)])
             ends = [random.choice([None, *range(len(nodes))]) for _ in range(2)]
-            fate, after_s = random.choice(list(Fate)), random.choice([0.0, 0.01, 0.2])
+            fate = random.choice(list(Fate))
+            after_s = random.choice([0.0, 0.01, 0.2])
             network.treat(fate, *kinds, source=ends[0], target=ends[1], answer_after_s=after_s)
         if random.random() < 0.4:
             network.rules.clear()
@@ -229,7 +239,9 @@ async def test_batches_in_trouble(seed: int) -> None:
             disk = random.choice(nodes).disk
             disk.clear()
             loop.call_later(random.random(), disk.set)
-        timeout_s, needed, told = random.choice([0.05, 0.5, 2.0]), random.choice([2, 2, 2, 3]), Told()
+        timeout_s = random.choice([0.05, 0.5, 2.0])
+        needed = random.choice([2, 2, 2, 3])
+        told = Told()
         requests = [
             WriteRequest(
                 key,
@@ -264,7 +276,8 @@ async def test_batches_in_trouble(seed: int) -> None:
 
 def overhear_writes(cluster: Cluster) -> set[tuple[bytes, bytes | None]]:
     """What any replica is asked to take from now on. One ballot must not bear two writes."""
-    written, borne = set[tuple[bytes, bytes | None]](), dict[tuple[bytes, int], tuple[int, bytes | None]]()
+    written = set[tuple[bytes, bytes | None]]()
+    borne = dict[tuple[bytes, int], tuple[int, bytes | None]]()
 
     def listen(node: Node) -> None:
         on_request = node.on_request
@@ -299,8 +312,10 @@ async def on_disk(node: Node) -> tuple[object, ...]:
 @pytest.mark.parametrize("seed", range(12))
 async def test_many_at_once_are_decided_as_one_after_the_other(seed: int) -> None:
     """Of keys that stand in it twice, of weak records that are pushed out, of ballots that come too late."""
-    random, cluster = Random(seed), await form_cluster()
-    together, alone = cluster.nodes[1], cluster.nodes[2]
+    random = Random(seed)
+    cluster = await form_cluster()
+    together = cluster.nodes[1]
+    alone = cluster.nodes[2]
     keys = MANY_KEYS[: 2 * MANY]
     ballots = [cluster.nodes[0].ballots.tick() for _ in range(200)]
     await put(cluster, keys[:MANY], b"there")
@@ -310,10 +325,12 @@ async def test_many_at_once_are_decided_as_one_after_the_other(seed: int) -> Non
     for _ in range(10):
         sent = []
         for _ in range(random.randrange(1, 3 * MANY)):
-            ballot, weak = random.choice(ballots) + (random.randrange(3) << 22), random.random() < 0.4
+            ballot = random.choice(ballots) + (random.randrange(3) << 22)
+            weak = random.random() < 0.4
             next_ballot = NONE if weak else ballot + (random.randrange(3) << 10)
             sent.append(Accept(random.choice(keys), Record(ballot, ballot, weak, b"%d" % ballot), next_ballot, weak))
-        left, unpromised = [], []
+        left = []
+        unpromised = []
         for place, accept in enumerate(sent):
             reply = await cluster.ask(2, AcceptMany([accept]))  # type: ignore[arg-type]
             assert isinstance(reply, AcceptedMany)
@@ -326,7 +343,8 @@ async def test_many_at_once_are_decided_as_one_after_the_other(seed: int) -> Non
 async def test_what_is_not_on_disk_yet_stays_in_memory() -> None:
     """However little room there is: read from disk, it would have forgotten what it has just promised."""
     cluster = await form_cluster()
-    node, keys = cluster.nodes[1], MANY_KEYS[: 4 * MANY]
+    node = cluster.nodes[1]
+    keys = MANY_KEYS[: 4 * MANY]
     ballots = [cluster.nodes[0].ballots.tick() for _ in range(len(keys) + 1)]
     for key in keys:
         await cluster.ask(1, Read(key, value=False))

@@ -269,7 +269,8 @@ async def test_what_can_not_make_its_deadline_is_refused_and_counted() -> None:
 
 async def test_all_of_them_count_as_under_way_until_they_have_ended() -> None:
     cluster = await form_cluster()
-    keys, admission = led_by(cluster, 1), cluster.nodes[1].forwards.admission
+    keys = led_by(cluster, 1)
+    admission = cluster.nodes[1].forwards.admission
     cluster.network.treat(Fate.SILENT, source=1)
     told = begin(cluster, 0, keys, timeout_s=1.0)
     await asyncio.sleep(0.1)
@@ -298,7 +299,8 @@ async def test_two_puts_of_one_key_take_turns() -> None:
     for reply in replies:
         assert isinstance(reply, ForwardedMany)
         told(reply.outcomes)
-    first, second = told[0], told[1]
+    first = told[0]
+    second = told[1]
     assert isinstance(first, Written)
     assert isinstance(second, Written)
     assert first.version < second.version
@@ -326,7 +328,8 @@ async def test_one_that_hangs_holds_up_none_of_the_others() -> None:
 
 async def test_nor_does_it_make_the_primary_seem_slow() -> None:
     cluster = await form_cluster()
-    keys, admission = led_by(cluster, 1), cluster.nodes[1].forwards.admission
+    keys = led_by(cluster, 1)
+    admission = cluster.nodes[1].forwards.admission
     hang(cluster, keys[3])
     await put(cluster, 0, keys, timeout_s=1.0)
     admission.begin(FEW)
@@ -355,9 +358,11 @@ async def test_a_batch_goes_on_while_some_of_it_hang() -> None:
 @pytest.mark.parametrize("seed", range(8))
 async def test_operations_of_one_key_take_effect_in_their_order(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """As if they came one by one, however many are under way at once."""
-    random, cluster = Random(seed), await form_cluster(3 if seed % 2 else 5)
+    random = Random(seed)
+    cluster = await form_cluster(3 if seed % 2 else 5)
     monkeypatch.setattr(batch, "SIDE_BY_SIDE", random.choice([1, 2, 7, 128]))
-    backend, there = cluster.nodes[0], dict[str, str]()
+    backend = cluster.nodes[0]
+    there = dict[str, str]()
     service = SimpleNamespace(
         backend=backend,
         value_bytes_max=1 << 20,
@@ -370,7 +375,8 @@ async def test_operations_of_one_key_take_effect_in_their_order(seed: int, monke
         operations: list[dict[str, object]] = []
         expected: list[tuple[int, str | None]] = []
         for place in range(random.choice([1, 40, 300])):
-            key, value = f"k{random.randrange(random.choice([1, 8, 60]))}", f"{number}-{place}"
+            key = f"k{random.randrange(random.choice([1, 8, 60]))}"
+            value = f"{number}-{place}"
             kind = random.choice(["put", "put", "get", "delete", "create", "senseless"])
             if kind == "get":
                 operations.append({"op": "get", "key": key})

@@ -105,7 +105,8 @@ async def test_who_was_overwritten_is_told_so_when_he_writes_over_his_own_versio
 async def test_what_asks_for_more_goes_by_itself_at_its_place() -> None:
     """Conditions see the write before them, fences and larger quorums are kept, deletions delete."""
     cluster, key = await hot()
-    absent, there = Condition(ConditionKind.IF_ABSENT), Condition(ConditionKind.IF_EXISTS)
+    absent = Condition(ConditionKind.IF_ABSENT)
+    there = Condition(ConditionKind.IF_EXISTS)
     a, b, c, d, e, f, g = await asyncio.gather(
         cluster.put(0, key, b"a"),
         cluster.put(0, key, None),

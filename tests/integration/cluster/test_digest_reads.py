@@ -177,7 +177,8 @@ async def test_what_one_replica_alone_holds_is_settled_before_it_is_told() -> No
 async def test_a_record_is_not_taken_for_none() -> None:
     """The other has never heard of the key; and the other way round."""
     cluster = await agreeing()
-    here, there = b"only here", b"only there"
+    here = b"only here"
+    there = b"only there"
     assert values(await get_all(cluster, [here, there])) == [None, None]
     await cluster.leave_unsettled(0, here, b"value")
     await cluster.leave_unsettled(1, there, b"value")
@@ -319,7 +320,8 @@ async def test_a_digest_read_that_is_over_holds_on_to_nothing() -> None:
     """Its answer may be awaited for as long as the connection lives."""
     cluster = await agreeing(without=None)
     cluster.network.treat(Fate.SILENT, DigestRead, target=1)
-    sweeper, watched = cluster.nodes[0].context.sweeper, []
+    sweeper = cluster.nodes[0].context.sweeper
+    watched = []
     add = sweeper.add
     sweeper.add = lambda item: (watched.append(item), add(item))  # type: ignore[method-assign,assign,func-returns-value]
     values(await get_all(cluster, KEYS))
@@ -362,7 +364,8 @@ async def test_only_where_two_strong_answers_are_enough(replicas: int, level: Le
 async def test_a_read_after_a_read_never_goes_back() -> None:
     """Writes are under way all the time, and replicas miss some; each reader in turn, at every node."""
     cluster = await agreeing(without=None)
-    key, seen = KEYS[0], NONE
+    key = KEYS[0]
+    seen = NONE
     fates = [Fate.LOST, Fate.DELIVERED, Fate.ANSWER_LOST, Fate.UNSENT, Fate.SILENT]
     digest_reads = 0
     for number in range(60):

@@ -96,7 +96,8 @@ async def test_a_merge_whose_hand_over_fails_is_tried_again() -> None:
     """Its key was counted as under way for ever, and so was never merged."""
     cluster = await form_cluster()
     node = cluster.nodes[1]
-    hand_over, node.context.submit = node.context.submit, _broken
+    hand_over = node.context.submit
+    node.context.submit = _broken
     await keep_aside(cluster, 1, b"key", b"kept")
     await asyncio.sleep(2 * INTERVAL_S)
     assert len(node.merge_back) == 1
@@ -171,7 +172,8 @@ class AtOnce:
 
     def __init__(self, context: Context) -> None:
         self.begun = self.under_way = self.most = 0
-        self._hand_over, context.submit = context.submit, self.hand_over
+        self._hand_over = context.submit
+        context.submit = self.hand_over
 
     def hand_over(self, key: bytes, change: Change, needed: int, deadline_s: float, on_outcome: OnOutcome) -> None:
         self.begun += 1

@@ -30,7 +30,9 @@ from tests.support.in_process_cluster import Cluster, Fate, form_cluster, until
 
 pytestmark = pytest.mark.usefixtures("calm_nodes")
 
-BEHIND, RIGHT, AHEAD = 0, 1, 2
+BEHIND = 0
+RIGHT = 1
+AHEAD = 2
 NODES = (BEHIND, RIGHT, AHEAD)
 STEP_MS = 2_000
 TTL_MS = 10_000
@@ -202,7 +204,8 @@ async def test_a_write_without_ttl_removes_the_expiry(apart: Cluster, level: Lev
 
 
 async def test_a_strong_listing_settles_what_it_hides(apart: Cluster) -> None:
-    key, lasting = apart.key_led_by(RIGHT), apart.key_led_by(BEHIND)
+    key = apart.key_led_by(RIGHT)
+    lasting = apart.key_led_by(BEHIND)
     await written(apart, RIGHT, key, b"value", ttl_ms=TTL_MS)
     await written(apart, RIGHT, lasting, b"value", ttl_ms=100 * TTL_MS)
     assert set(await keys_at(apart, BEHIND, Level.STRONG)) == {key, lasting}

@@ -16,7 +16,9 @@ from kvstore.storage.record import Record
 from tests.support.in_process_cluster import Cluster, Fate, form_cluster, until
 
 KEY = b"key"
-A, B, C = Fence("lock", 1), Fence("lock", 2), Fence("lock", 3)
+A = Fence("lock", 1)
+B = Fence("lock", 2)
+C = Fence("lock", 3)
 NODES = (0, 1, 2)
 
 

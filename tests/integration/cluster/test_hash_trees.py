@@ -30,13 +30,16 @@ def sums(trees: HashTrees) -> list[tuple[int, list[int]]]:
 
 @given(history=st.lists(st.tuples(keys, ballots | st.just(NONE)), max_size=40))
 def test_the_sums_depend_on_what_is_held_and_not_on_how_it_came(history: list[tuple[bytes, int]]) -> None:
-    trees, held, on_disk = HashTrees(PARTITIONS, {}), dict[bytes, int](), dict[int, int]()
+    trees = HashTrees(PARTITIONS, {})
+    held = dict[bytes, int]()
+    on_disk = dict[int, int]()
     for key, ballot in history:
         leaf, total = change(trees, key, held.get(key, NONE), ballot)
         first, behind = trees.places(leaf)
         assert first <= hash_of(key) < behind
         assert leaf // LEAVES == trees.partition_of(key)
-        held[key], on_disk[leaf] = ballot, total
+        held[key] = ballot
+        on_disk[leaf] = total
     directly = HashTrees(PARTITIONS, {})
     for key in sorted(held):
         change(directly, key, NONE, held[key])
@@ -58,7 +61,8 @@ def test_two_keys_of_a_leaf_that_swap_their_ballots_don_t_hide_each_other() -> N
     trees = HashTrees(1, {})
     first = b"0"
     second = next(key for number in range(1, 10_000) if trees.leaf_of(key := b"%d" % number) == trees.leaf_of(first))
-    one, other = HashTrees(1, {}), HashTrees(1, {})
+    one = HashTrees(1, {})
+    other = HashTrees(1, {})
     for tree, ballots in ((one, (3, 4)), (other, (4, 3))):
         change(tree, first, NONE, ballots[0])
         change(tree, second, NONE, ballots[1])
@@ -67,7 +71,8 @@ def test_two_keys_of_a_leaf_that_swap_their_ballots_don_t_hide_each_other() -> N
 
 @pytest.mark.parametrize("partitions", [1, 7, 64])
 def test_leaves_and_partitions_cut_the_key_space_without_a_gap(partitions: int) -> None:
-    trees, behind = HashTrees(partitions, {}), 0
+    trees = HashTrees(partitions, {})
+    behind = 0
     for partition in range(partitions):
         assert trees.places_of(partition)[0] == behind
         for leaf in trees.leaves_of(partition):
@@ -78,7 +83,8 @@ def test_leaves_and_partitions_cut_the_key_space_without_a_gap(partitions: int) 
 
 
 def test_a_leaf_that_is_put_right_puts_its_partition_right() -> None:
-    trees, right = HashTrees(PARTITIONS, {}), HashTrees(PARTITIONS, {})
+    trees = HashTrees(PARTITIONS, {})
+    right = HashTrees(PARTITIONS, {})
     for number in range(1, 200):
         for tree in (trees, right):
             change(tree, b"%d" % number, NONE, number)
@@ -103,7 +109,8 @@ async def test_rebuilding_goes_through_all_rows_and_forgets_what_was_there(monke
     await engine.open()
     states = {b"%d" % number: ReplicaState(9, Record(number + 1, 1, False, None)) for number in range(100)}
     await engine.write(Batch(states | {b"only a promise": ReplicaState(5)}))
-    right, wrong = HashTrees(PARTITIONS, {}), HashTrees(PARTITIONS, {3: 7})
+    right = HashTrees(PARTITIONS, {})
+    wrong = HashTrees(PARTITIONS, {3: 7})
     for key, state in states.items():
         change(right, key, NONE, state.ballot)
     monkeypatch.setattr(hash_trees, "ROWS_PER_PAGE", 7)
@@ -142,7 +149,8 @@ async def test_a_node_whose_trees_are_lost_sums_them_up_before_it_serves() -> No
         await cluster.put(0, b"%d" % number, b"v")
     await asyncio.sleep(5)
     folder = await cluster.end(1)
-    folder.leaves, folder.leaves_are_lost = {3: 3}, True
+    folder.leaves = {3: 3}
+    folder.leaves_are_lost = True
     await cluster.begin(1, folder)
     assert not folder.leaves_are_lost, "on disk before it is asked anything"
     await cluster.put(1, b"5", b"again")

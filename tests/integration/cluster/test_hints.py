@@ -285,7 +285,8 @@ async def test_a_late_accept_and_the_hint_are_one_write() -> None:
     """The replicas take the write after it was answered for its hint, then the hint comes: same ballot, same origin."""
     cluster = await form_cluster(5)
     await asyncio.sleep(1)
-    homes, outsider = cluster.topology.replicas_of(KEY), cluster.nodes[outsider_of(cluster, KEY)]
+    homes = cluster.topology.replicas_of(KEY)
+    outsider = cluster.nodes[outsider_of(cluster, KEY)]
     cluster.network.treat(Fate.ANSWER_LOST, Accept, answer_after_s=2 * HINT_AFTER_S)
     written = hinted(await cluster.put(outsider.slot, KEY, b"value", level=Level.EVENTUAL))
     assert {held(cluster.nodes[slot]) for slot in homes} == {Record(written.version, written.version, True, b"value")}
@@ -346,7 +347,8 @@ async def test_an_eventual_write_that_is_refused_and_cant_be_merged_is_kept_asid
     key = cluster.key_without(3)
     outsider = cluster.nodes[3]
     await promise_to_others(cluster, key)
-    hand_over, outsider.context.submit = outsider.context.submit, _no_room
+    hand_over = outsider.context.submit
+    outsider.context.submit = _no_room
     assert isinstance(await cluster.put(3, key, b"weak", level=Level.WEAK, timeout_s=1), Unknown)
     await promise_to_others(cluster, key)
     written = hinted(await cluster.put(3, key, b"eventual", level=Level.EVENTUAL))
@@ -524,7 +526,8 @@ async def test_a_hint_that_a_promise_refuses_is_merged() -> None:
 async def test_a_hint_steps_back_where_a_strong_proposer_is_at_work() -> None:
     """Its ballot is above what was promised there and would do; the strong write under way would become an unknown."""
     cluster = await without(2)
-    keeper, target = cluster.nodes[0], cluster.nodes[2]
+    keeper = cluster.nodes[0]
+    target = cluster.nodes[2]
     promised = keeper.ballots.tick()
     hinted(await cluster.put(0, KEY, b"value", level=Level.WEAK))
     assert isinstance(await cluster.ask(2, Prepare(KEY, promised)), Promised)
@@ -574,7 +577,8 @@ async def test_a_hint_is_never_gone_before_it_is_kept_aside() -> None:
 async def test_a_hint_older_than_a_floor_is_dropped() -> None:
     """The key was deleted for good after it: it is superseded, and does not come back."""
     cluster = await without(2)
-    keeper, target = cluster.nodes[0], cluster.nodes[2]
+    keeper = cluster.nodes[0]
+    target = cluster.nodes[2]
     hinted(await cluster.put(0, KEY, b"value", level=Level.WEAK))
     floor = target.ballots.tick() + ONE_HOUR
     _, ticket = await target.replica.partitions.purge(target.trees.partition_of(KEY), floor, 0)
@@ -610,7 +614,8 @@ async def test_replaying_waits_while_much_is_kept_aside(monkeypatch: pytest.Monk
         key = b"promised/%d" % number
         hinted(await cluster.put(0, key, b"x", level=Level.WEAK))
         await cluster.ask(2, Prepare(key, cluster.nodes[2].ballots.tick() + ONE_HOUR))
-    hand_over, keeper.context.submit = keeper.context.submit, _no_room
+    hand_over = keeper.context.submit
+    keeper.context.submit = _no_room
     come_back(cluster)
     await asyncio.sleep(REPLAYED_S)
     assert len(keeper.merge_back) == IN_FLIGHT

@@ -292,7 +292,8 @@ def _fail(*_: object) -> None:
 async def test_a_request_that_the_node_fails_on_ends_nothing_else(ends: Ends) -> None:
     """The same on the listening side."""
     dialler = await ends.connect()
-    seen, answers = list[int](), list[Answer]()
+    seen = list[int]()
+    answers = list[Answer]()
 
     def fail_once(_: Request, __: int, respond: Respond, token: int) -> None:
         seen.append(token)

@@ -22,7 +22,8 @@ from tests.support.in_process_cluster import TURN_S, Cluster, Fate, form_cluster
 from tests.support.memory_engine import MemoryFolder
 
 LEASES_S = 60.0
-SEEDS, MUTANT_SEEDS = 4, 60
+SEEDS = 4
+MUTANT_SEEDS = 60
 
 
 async def held_by(cluster: Cluster, lock: str, at: int = 1) -> list[str]:
@@ -144,7 +145,8 @@ async def test_a_grant_whose_desk_can_not_be_reached_is_given_back_and_the_next_
 async def test_an_offer_that_is_lost_is_made_again_and_is_the_same_grant() -> None:
     cluster = await form_cluster()
     lock = lock_led_by(cluster, 0)
-    holder, waiter = Locker(cluster, "holder"), Locker(cluster, "waiter", ttl_s=LEASES_S)
+    holder = Locker(cluster, "holder")
+    waiter = Locker(cluster, "waiter", ttl_s=LEASES_S)
     await holder.acquire(0, lock)
     waiting = asyncio.ensure_future(waiter.acquire(1, lock, wait_s=100))
     await asyncio.sleep(TURN_S)
@@ -182,7 +184,8 @@ async def test_a_told_grant_is_not_given_back_when_a_second_keeper_offers_it_too
     cluster = await form_cluster()
     lock = lock_led_by(cluster, 0)
     keepers = cluster.topology.replicas_of(lock_key(lock))
-    holder, waiter = Locker(cluster, "holder"), Locker(cluster, "waiter", ttl_s=LEASES_S)
+    holder = Locker(cluster, "holder")
+    waiter = Locker(cluster, "waiter", ttl_s=LEASES_S)
     await holder.acquire(0, lock)
     waiting = asyncio.ensure_future(waiter.acquire(keepers[2], lock, wait_s=100))
     await asyncio.sleep(TURN_S)
@@ -204,7 +207,8 @@ async def test_a_told_grant_stands_when_its_desk_dies_and_a_second_keeper_finds_
     cluster = await form_cluster()
     lock = lock_led_by(cluster, 0)
     _, second, desk = cluster.topology.replicas_of(lock_key(lock))
-    holder, waiter = Locker(cluster, "holder"), Locker(cluster, "waiter", ttl_s=LEASES_S)
+    holder = Locker(cluster, "holder")
+    waiter = Locker(cluster, "waiter", ttl_s=LEASES_S)
     await holder.acquire(0, lock)
     waiting = asyncio.ensure_future(waiter.acquire(desk, lock, wait_s=100))
     await asyncio.sleep(TURN_S)
@@ -300,7 +304,8 @@ async def test_a_found_grant_whose_client_has_gone_is_given_back_for_its_desk_kn
 async def test_who_has_gone_before_the_grant_is_passed_over_and_after_it_holds_nothing() -> None:
     cluster = await form_cluster()
     lock = lock_led_by(cluster, 0)
-    holder, gone = Locker(cluster, "holder"), Locker(cluster, "gone", ttl_s=LEASES_S)
+    holder = Locker(cluster, "holder")
+    gone = Locker(cluster, "gone", ttl_s=LEASES_S)
     await holder.acquire(0, lock)
     left = asyncio.ensure_future(gone.acquire(1, lock, wait_s=100))
     await asyncio.sleep(TURN_S)

@@ -210,7 +210,10 @@ async def test_what_a_replica_says() -> None:
     """Promised is what nobody else was promised and what bears no fences; once for each, in whatever order."""
     cluster = await form_cluster()
     node = cluster.nodes[1]
-    new, known, promised, fenced = b"new", b"known", b"promised", b"fenced"
+    new = b"new"
+    known = b"known"
+    promised = b"promised"
+    fenced = b"fenced"
     await grant(cluster, "lock", 5)
     await cluster.put(1, fenced, b"x", fence=Fence("lock", 5))
     await cluster.ask(1, Read(known, value=True))
@@ -314,7 +317,8 @@ async def test_ballots_that_are_too_old_are_not_used() -> None:
     keys = keys_of(cluster, 10)
     await put_all(cluster, keys, b"before")
     await asyncio.sleep(PREPARED_MS_MAX / 1000 + 1)
-    said, now = watch(cluster), cluster.nodes[0].ballots.since(1_000)
+    said = watch(cluster)
+    now = cluster.nodes[0].ballots.since(1_000)
     assert all(isinstance(outcome, Written) for outcome in await put_all(cluster, keys, b"after"))
     assert all(accept.record.ballot > now for accept in accepts(said))
 

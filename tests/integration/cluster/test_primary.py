@@ -63,7 +63,8 @@ async def test_what_is_called_overloaded_is_not_begun_although_its_turn_came_in_
 async def test_a_failing_callback_does_not_keep_the_key() -> None:
     """Whoever cannot take its outcome harms neither the next in line nor the replica that told it."""
     cluster = await form_cluster()
-    key, primary = cluster.key_led_by(0), cluster.nodes[0].primary
+    key = cluster.key_led_by(0)
+    primary = cluster.nodes[0].primary
     for _ in range(3):
         primary.submit(batch_of_one(key, Put(b"value", ""), 2, asyncio.get_running_loop().time() + 5, _fail))
     assert isinstance(await cluster.put(0, key, b"next"), Written)
@@ -123,7 +124,8 @@ async def test_a_primary_refuses_what_can_not_make_its_deadline_before_it_does_a
 async def test_a_primary_that_stops_leaves_no_write_unknown() -> None:
     """A rolling restart under load: what was handed over as the connection ended had an unknown outcome."""
     cluster = await form_cluster()
-    key, outcomes = cluster.key_led_by(1), list[WriteOutcome]()
+    key = cluster.key_led_by(1)
+    outcomes = list[WriteOutcome]()
 
     async def write() -> None:
         while True:

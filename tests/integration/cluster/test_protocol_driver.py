@@ -22,7 +22,9 @@ class Item(Watched):
     """Something watched that notes when it is called."""
 
     def __init__(self, deadline_s: float, patience_s: float = float("inf"), fails: bool = False) -> None:
-        self.deadline_s, self.patience_s, self.fails = deadline_s, patience_s, fails
+        self.deadline_s = deadline_s
+        self.patience_s = patience_s
+        self.fails = fails
         self.expired_s: list[float] = []
         self.hurried_s: list[float] = []
 
@@ -82,7 +84,8 @@ async def test_a_failing_callback_harms_no_other_deadline() -> None:
     sweeper = Sweeper(VirtualClock())
     for patience_s in (0.05, float("inf")):
         sweeper.add(Item(deadline_s=0.1, patience_s=patience_s, fails=True))
-    neighbour, later = Item(deadline_s=0.1, patience_s=0.05), Item(deadline_s=0.5)
+    neighbour = Item(deadline_s=0.1, patience_s=0.05)
+    later = Item(deadline_s=0.5)
     sweeper.add(neighbour)
     sweeper.add(later)
     await asyncio.sleep(1)
@@ -107,7 +110,8 @@ async def test_what_another_one_ended_in_the_same_sweep_is_not_called() -> None:
             super().expire(now_s)
             sweeper.discard(other)
 
-    one, other = Ending(deadline_s=_now_s() + 0.1), Item(deadline_s=_now_s() + 0.1, patience_s=_now_s())
+    one = Ending(deadline_s=_now_s() + 0.1)
+    other = Item(deadline_s=_now_s() + 0.1, patience_s=_now_s())
     sweeper.add(one)
     sweeper.add(other)
     await asyncio.sleep(1)
@@ -184,11 +188,13 @@ async def test_an_answer_to_an_earlier_round_is_no_vote_in_the_next() -> None:
 async def test_nothing_is_sent_before_the_clocks_ceiling_is_on_disk_nor_after_the_deadline() -> None:
     """A ballot that was sent and lies above the ceiling could be given out again after a crash."""
     cluster = await form_cluster()
-    node, asked = cluster.nodes[0], []
+    node = cluster.nodes[0]
+    asked = []
     node.disk.clear()
     promise = Ask(Prepare(b"key", node.ballots.tick()), 2)
     cluster.network.treat(Fate.SILENT, Prepare, then=lambda: asked.append(_now_s()))
-    in_time, too_late = Talk(cluster, _once(promise), timeout_s=2), Talk(cluster, _once(promise), timeout_s=0.5)
+    in_time = Talk(cluster, _once(promise), timeout_s=2)
+    too_late = Talk(cluster, _once(promise), timeout_s=0.5)
     assert await too_late.ended == ("expired", None)
     assert asked == []
     node.disk.set()

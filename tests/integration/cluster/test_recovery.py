@@ -99,7 +99,12 @@ async def filled(count: int = 3, *, replicas: int = 3) -> Cluster:
 
 
 def test_findings() -> None:
-    agreed, newer, differ, half, old, true = b"agreed", b"newer", b"differ", b"half", b"old", b"true"
+    agreed = b"agreed"
+    newer = b"newer"
+    differ = b"differ"
+    half = b"half"
+    old = b"old"
+    true = b"true"
     witnesses = [
         copies({agreed: 5, newer: 5, differ: 5, half: 5, b"same": 5}),
         copies({agreed: 5, newer: 5, differ: 6, b"same": 5}),
@@ -117,7 +122,11 @@ def copies(ballots: dict[bytes, int]) -> dict[bytes, Copy]:
 
 def test_findings_of_fences() -> None:
     """Replicas that hold one write under other fences don't agree, and one that lacks some has something to fetch."""
-    differ, lacks, more, same, newer = b"differ", b"lacks", b"more", b"same", b"newer"
+    differ = b"differ"
+    lacks = b"lacks"
+    more = b"more"
+    same = b"same"
+    newer = b"newer"
     witnesses = [
         {differ: Copy(5, 111), lacks: Copy(5, 111), more: Copy(5, 111), same: Copy(5, 111), newer: Copy(5, 111)},
         {differ: Copy(5), lacks: Copy(5, 111), more: Copy(5, 111), same: Copy(5, 111), newer: Copy(5, 111)},
@@ -459,7 +468,8 @@ async def test_what_a_floor_covers_does_not_come_back_with_an_old_folder() -> No
 
 async def test_a_witness_lists_what_it_had_accepted_and_not_yet_written() -> None:
     cluster = await form_cluster()
-    key, node = cluster.key_led_by(0), cluster.nodes[0]
+    key = cluster.key_led_by(0)
+    node = cluster.nodes[0]
     node.disk.clear()
     ballot = node.ballots.tick()
     accepting = asyncio.create_task(cluster.ask(0, Accept(key, Record(ballot, ballot, False, b"x"), NONE)))
@@ -505,7 +515,8 @@ async def test_a_record_found_damaged_when_it_is_read_becomes_whole_and_nobody_s
 
 async def test_a_record_that_rots_unread_is_found_by_the_scrub() -> None:
     cluster = await filled()
-    node, key = cluster.nodes[2], KEYS[5]
+    node = cluster.nodes[2]
+    key = KEYS[5]
     node.engine.damage(key, "its checksum is wrong")
     await asyncio.sleep(SCRUBBED_S)
     assert node.engine.folder.damaged == {}
@@ -516,7 +527,8 @@ async def test_a_record_that_rots_unread_is_found_by_the_scrub() -> None:
 
 async def test_a_record_that_was_removed_is_not_taken_for_an_absence_after_a_restart() -> None:
     cluster = await filled()
-    node, key = cluster.nodes[2], KEYS[5]
+    node = cluster.nodes[2]
+    key = KEYS[5]
     cluster.network.treat(Fate.SILENT, Prepare, source=2)
     node.engine.damage(key, "its checksum is wrong")
     await asyncio.sleep(SCRUBBED_S)
@@ -537,7 +549,8 @@ async def test_a_record_that_was_removed_is_not_taken_for_an_absence_after_a_res
 
 async def test_the_promise_that_rotted_with_a_record_is_kept() -> None:
     cluster = await filled()
-    node, key = cluster.nodes[2], KEYS[5]
+    node = cluster.nodes[2]
+    key = KEYS[5]
     older = cluster.nodes[0].ballots.tick()
     newer = cluster.nodes[1].ballots.tick(older)
     assert isinstance(await cluster.ask(2, Prepare(key, newer)), Promised)
@@ -617,7 +630,8 @@ async def test_a_damaged_record_is_settled_above_what_it_may_have_promised() -> 
 
 async def test_what_recovers_keeps_the_promises_that_it_gave_for_the_whole_partition_meanwhile() -> None:
     cluster = await filled()
-    node, key = cluster.nodes[2], KEYS[5]
+    node = cluster.nodes[2]
+    key = KEYS[5]
     cluster.network.treat(Fate.SILENT, Prepare, source=2)
     node.engine.damage(key, "its checksum is wrong")
     await asyncio.sleep(SCRUBBED_S)
@@ -660,7 +674,8 @@ async def test_a_listing_leaves_a_node_that_recovers_out() -> None:
 
 async def test_a_row_that_is_written_anew_at_this_moment_is_left_to_that() -> None:
     cluster = await filled()
-    node, key = cluster.nodes[2], KEYS[5]
+    node = cluster.nodes[2]
+    key = KEYS[5]
     node.engine.damage(key, "its checksum is wrong")
     node.disk.clear()
     accepting = asyncio.create_task(cluster.ask(2, Prepare(key, cluster.nodes[1].ballots.tick())))

@@ -29,7 +29,8 @@ def _record(cluster: Cluster, slot: int, value: bytes, *, weak: bool = False) ->
 async def test_one_failing_callback_leaves_no_other_key_unanswered() -> None:
     """Keys are loaded many at a time; when answering the first of them failed, the others were mute for ever."""
     cluster = await form_cluster()
-    replica, answered = cluster.nodes[0].replica, list[int]()
+    replica = cluster.nodes[0].replica
+    answered = list[int]()
     replica.handle(Read(b"a", value=True), _fail, 0)
     for token, key in enumerate((b"a", b"b", b"b"), start=1):
         replica.handle(Read(key, value=True), lambda token, _: answered.append(token), token)
@@ -73,7 +74,8 @@ async def test_a_reply_waits_for_the_commit_of_what_it_shows() -> None:
 async def test_a_weak_record_that_is_pushed_out_is_kept_aside_before_the_answer() -> None:
     """What pushed it out may itself fail, and the weak write was acknowledged."""
     cluster = await form_cluster()
-    weak, strong = _record(cluster, 0, b"weak", weak=True), _record(cluster, 0, b"strong")
+    weak = _record(cluster, 0, b"weak", weak=True)
+    strong = _record(cluster, 0, b"strong")
     await cluster.ask(0, Accept(KEY, weak, NONE))
     assert await cluster.ask(0, Accept(KEY, strong, NONE)) == Accepted(False)
     assert cluster.nodes[0].engine.folder.kept_aside == {(KEY, weak.origin): weak}
@@ -85,7 +87,8 @@ async def test_what_is_restored_replaces_what_left_memory_meanwhile(monkeypatch:
     cluster = await form_cluster()
     node = cluster.nodes[0]
     monkeypatch.setattr(node.replica.states.cache, "_bytes_max", 1)
-    weak, settled = _record(cluster, 0, b"weak", weak=True), _record(cluster, 1, b"settled")
+    weak = _record(cluster, 0, b"weak", weak=True)
+    settled = _record(cluster, 1, b"settled")
     await cluster.ask(0, Accept(KEY, weak, NONE))
     assert node.replica.peek(KEY) is not None
     load = node.engine.load
@@ -108,7 +111,8 @@ async def test_a_row_that_was_only_lost_is_not_thrown_away_with_what_is_restored
     """An index entry had rotted, the row behind it was sound: a weak write that only this replica had acknowledged."""
     cluster = await form_cluster()
     node = cluster.nodes[0]
-    weak, newer = _record(cluster, 0, b"weak", weak=True), _record(cluster, 1, b"newer")
+    weak = _record(cluster, 0, b"weak", weak=True)
+    newer = _record(cluster, 1, b"newer")
     settled = newer if is_held_by_others else None
     await cluster.ask(0, Accept(KEY, weak, NONE))
     node.replica.states.exclude(KEY, "its index entry has rotted")
@@ -123,7 +127,9 @@ async def test_what_was_read_before_a_key_was_restored_does_not_come_back(monkey
     cluster = await form_cluster()
     node = cluster.nodes[0]
     node.replica.states.cache.ever_held.is_complete = False  # so that it is looked for on disk
-    settled, load, may_go_on = _record(cluster, 1, b"settled"), node.engine.load, asyncio.Event()
+    settled = _record(cluster, 1, b"settled")
+    load = node.engine.load
+    may_go_on = asyncio.Event()
 
     async def load_for_long(keys: Sequence[bytes]) -> dict[bytes, ReplicaState | Damaged]:
         found = await load(keys)
@@ -162,7 +168,8 @@ async def test_a_ballot_from_far_ahead_changes_nothing(ahead: int) -> None:
 async def test_only_keys_that_were_never_held_are_not_looked_for_on_disk(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = await form_cluster()
     await cluster.put(0, KEY, b"value")
-    node, asked = cluster.nodes[0], list[bytes]()
+    node = cluster.nodes[0]
+    asked = list[bytes]()
     load = node.engine.load
 
     async def noted(keys: Sequence[bytes]) -> dict[bytes, ReplicaState | Damaged]:
@@ -284,16 +291,19 @@ async def test_purging_in_the_midst_of_everything_forgets_nothing(seed: int, mon
     random = Random(seed)
     cluster = await form_cluster(1, replicas=1, partitions=2)
     node = cluster.nodes[0]
-    folder, replica = node.engine.folder, node.replica
+    folder = node.engine.folder
+    replica = node.replica
     monkeypatch.setattr(replica.states.cache, "_bytes_max", random.choice([1, 4 * ENTRY_OVERHEAD_BYTES, 1 << 20]))
     for name in ("load", "purgeable"):
         monkeypatch.setattr(node.engine, name, _slowed(getattr(node.engine, name), random))
-    promised, newest = Counter[bytes](), dict[bytes, Record]()
+    promised = Counter[bytes]()
+    newest = dict[bytes, Record]()
     purged = 0
 
     async def write() -> None:
         for _ in range(50):
-            key, ballot = random.choice([b"k%d" % number for number in range(12)]), node.ballots.tick()
+            key = random.choice([b"k%d" % number for number in range(12)])
+            ballot = node.ballots.tick()
             await asyncio.sleep(random.choice([0, 0, 0.005, 0.05]))
             before = promised[key]
             if node.disk.is_set():

@@ -85,10 +85,14 @@ class Way:
         return [told[place] for place in range(len(keys))]
 
 
-KNOWN, NEW = Way("known keys"), Way("new keys", is_new=True)
-BATCH, NEW_BATCH = Way("a batch", is_batch=True), Way("a batch of new keys", is_new=True, is_batch=True)
-WEAK, READS = Way("weak writes", level=Level.WEAK), Way("reads", is_read=True)
-WRITES, STRONG_WRITES = [KNOWN, NEW, BATCH, NEW_BATCH, WEAK], [KNOWN, NEW, BATCH, NEW_BATCH]
+KNOWN = Way("known keys")
+NEW = Way("new keys", is_new=True)
+BATCH = Way("a batch", is_batch=True)
+NEW_BATCH = Way("a batch of new keys", is_new=True, is_batch=True)
+WEAK = Way("weak writes", level=Level.WEAK)
+READS = Way("reads", is_read=True)
+WRITES = [KNOWN, NEW, BATCH, NEW_BATCH, WEAK]
+STRONG_WRITES = [KNOWN, NEW, BATCH, NEW_BATCH]
 
 
 def for_each(*ways: Way) -> pytest.MarkDecorator:
@@ -183,7 +187,8 @@ async def test_a_next_ballot_that_no_majority_promised_is_not_used(way: Way) -> 
     said = watch(cluster)
 
     def overtake() -> None:
-        accept, node = accepts(said)[3], cluster.nodes[1]
+        accept = accepts(said)[3]
+        node = cluster.nodes[1]
         node.on_request(Accept(accept.key, accept.record, NONE), 0, lambda *_: None, 0)
         node.on_request(Prepare(accept.key, node.ballots.tick(accept.next_ballot)), 0, lambda *_: None, 0)
 

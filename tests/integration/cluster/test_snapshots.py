@@ -15,9 +15,11 @@ from tests.support.in_process_cluster import TURN_S, Fate, form_cluster, until
 
 
 async def test_members_that_are_not_told_to_resume_do_so_by_themselves() -> None:
-    cluster, now_s = await form_cluster(), asyncio.get_running_loop().time
+    cluster = await form_cluster()
+    now_s = asyncio.get_running_loop().time
     cluster.network.treat(Fate.SILENT, Resume)
-    began_s, taking = now_s(), asyncio.create_task(cluster.nodes[0].snapshots.take())
+    began_s = now_s()
+    taking = asyncio.create_task(cluster.nodes[0].snapshots.take())
     await asyncio.sleep(TURN_S)
 
     assert isinstance(await cluster.put(0, b"key", b"value", timeout_s=5), Written)
@@ -37,7 +39,8 @@ async def test_a_snapshot_that_nobody_reads_is_dropped() -> None:
 @pytest.mark.usefixtures("calm_nodes")
 async def test_a_key_that_is_deleted_meanwhile_stays_in_a_snapshot_however_long_that_is_read() -> None:
     cluster = await form_cluster()
-    snapshots, long_s = cluster.nodes[0].snapshots, PURGE_AFTER_S + 4 * PASS_S
+    snapshots = cluster.nodes[0].snapshots
+    long_s = PURGE_AFTER_S + 4 * PASS_S
     await cluster.put(0, b"key", b"value", needed=3)
     name = (await snapshots.take()).name
     await cluster.put(1, b"key", None, needed=3)

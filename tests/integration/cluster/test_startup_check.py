@@ -230,7 +230,13 @@ def test_what_a_frame_says_counts_for_its_run_only() -> None:
 
 def test_growth_is_written_now_and_then() -> None:
     memory = PeerMemory(None)
-    present, away = (lambda _: False), (lambda _: True)
+
+    def present(_):
+        return False
+
+    def away(_):
+        return True
+
     assert not memory.is_worth_writing(away)
     memory.met(1, "folder", 7, 10)
     assert memory.is_worth_writing(present)

@@ -289,7 +289,8 @@ async def test_a_member_that_holds_no_replica_holds_it_back_too() -> None:
 async def test_a_replica_that_merely_missed_a_value_holds_it_back() -> None:
     """With that floor its absence would outvote the value, and a weak write that only the third one took be lost."""
     cluster = await form_cluster()
-    key, other = b"key", b"other"
+    key = b"key"
+    other = b"other"
     while partition_of(cluster, key) != partition_of(cluster, other):
         other += b"+"
     ballot = cluster.nodes[0].ballots.tick()
@@ -342,7 +343,8 @@ async def test_a_hint_holds_it_back() -> None:
 
 async def sealed(cluster: Cluster, key: bytes) -> int:
     """All members have confirmed this floor; nobody has purged."""
-    partition, floor = partition_of(cluster, key), old_floor(cluster)
+    partition = partition_of(cluster, key)
+    floor = old_floor(cluster)
     for request in (Gate(partition, floor), Confirm(partition, floor)):
         for slot in range(3):
             answer = await cluster.ask(slot, request)
@@ -369,7 +371,8 @@ async def test_a_write_as_old_as_a_gate_breaks_it() -> None:
     cluster = await form_cluster()
     early = cluster.nodes[1].ballots.tick()
     await deleted_key(cluster)
-    partition, floor = partition_of(cluster, b"key"), old_floor(cluster)
+    partition = partition_of(cluster, b"key")
+    floor = old_floor(cluster)
     other = b"other"
     while partition_of(cluster, other) != partition:
         other += b"+"
@@ -384,7 +387,8 @@ async def test_a_write_as_old_as_a_gate_breaks_it() -> None:
 async def test_a_newer_write_breaks_nothing() -> None:
     cluster = await form_cluster()
     await deleted_key(cluster)
-    partition, floor = partition_of(cluster, b"key"), old_floor(cluster)
+    partition = partition_of(cluster, b"key")
+    floor = old_floor(cluster)
     await cluster.ask(1, Gate(partition, floor))
     await put(cluster, 0, b"key", b"new")
     answer = await cluster.ask(1, Confirm(partition, floor))
@@ -398,7 +402,8 @@ async def test_what_is_kept_aside_after_a_gate_breaks_it() -> None:
     cluster = await form_cluster()
     early = cluster.nodes[1].ballots.tick()
     await deleted_key(cluster)
-    partition, floor = partition_of(cluster, b"key"), old_floor(cluster)
+    partition = partition_of(cluster, b"key")
+    floor = old_floor(cluster)
     await cluster.ask(1, Gate(partition, floor))
     cluster.nodes[1].replica.states.keep_aside(b"key", Record(early, early, True, b"weak"), lambda: None)
     await until(lambda: len(cluster.nodes[1].merge_back) == 0)  # superseded by the deletion, and gone again
@@ -431,7 +436,8 @@ async def test_a_purge_that_comes_twice_does_nothing_the_second_time() -> None:
     early = cluster.nodes[1].ballots.tick()
     await deleted_key(cluster, b"other2")
     key = b"key"
-    partition, floor = partition_of(cluster, key), await sealed(cluster, key)
+    partition = partition_of(cluster, key)
+    floor = await sealed(cluster, key)
     assert isinstance(await cluster.ask(1, Purge(partition, floor)), Purged)
     assert isinstance(await cluster.ask(1, Purge(partition, floor)), Unfit)
     assert early < floor
@@ -440,7 +446,9 @@ async def test_a_purge_that_comes_twice_does_nothing_the_second_time() -> None:
 async def test_the_later_of_two_gates_takes_the_place_of_the_other() -> None:
     cluster = await form_cluster()
     await deleted_key(cluster)
-    partition, first, second = partition_of(cluster, b"key"), old_floor(cluster, 0), old_floor(cluster, 1)
+    partition = partition_of(cluster, b"key")
+    first = old_floor(cluster, 0)
+    second = old_floor(cluster, 1)
     assert first != second
     for floor in (first, second):
         await cluster.ask(2, Gate(partition, floor))
@@ -522,7 +530,8 @@ def test_a_deletion_is_never_purged_while_a_request_of_its_time_may_run() -> Non
 async def test_a_value_that_is_written_while_its_tombstone_is_being_purged_stays() -> None:
     cluster = await form_cluster()
     await deleted_key(cluster)
-    partition, node = partition_of(cluster, b"key"), cluster.nodes[1]
+    partition = partition_of(cluster, b"key")
+    node = cluster.nodes[1]
     floor = await sealed(cluster, b"key")
     load = node.engine.load
 
@@ -575,7 +584,8 @@ async def test_what_a_recovery_puts_in_ends_the_right_to_purge() -> None:
     """It did not come by an accept, so no seal has looked at it."""
     cluster = await form_cluster()
     await deleted_key(cluster)
-    floor, node = await sealed(cluster, b"key"), cluster.nodes[1]
+    floor = await sealed(cluster, b"key")
+    node = cluster.nodes[1]
     await node.replica.relearning.restore({b"key": None}, node.ballots.tick())
     assert isinstance(await cluster.ask(1, Purge(partition_of(cluster, b"key"), floor)), Unfit)
 
@@ -636,9 +646,11 @@ async def test_a_purge_that_one_replica_never_hears_of_reaches_it_by_its_roots()
 async def test_deleting_over_and_over_leaves_nothing() -> None:
     """Tombstones, weak and strong, values between them, and reads that meet replicas in the midst of a purge."""
     cluster = await form_cluster(anti_entropy_interval_s=5.0)
-    chance, keys = Random(7), [b"key-%d" % number for number in range(40)]
+    chance = Random(7)
+    keys = [b"key-%d" % number for number in range(40)]
     for _ in range(150):
-        key, at = chance.choice(keys), chance.randrange(3)
+        key = chance.choice(keys)
+        at = chance.randrange(3)
         level = chance.choice(list(Level))
         if chance.random() < 0.3:
             assert isinstance(await cluster.get(at, key, level=level), Found)

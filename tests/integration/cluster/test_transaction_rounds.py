@@ -39,7 +39,8 @@ async def write_new(cluster: Cluster, keys: list[bytes], needed: int = 2) -> obj
 
 def hold_back(cluster: Cluster, kind: type) -> list[tuple]:
     """Keep node 0 from submitting its transaction steps of this kind, and return the list that collects them."""
-    context, held = cluster.nodes[0].context, []
+    context = cluster.nodes[0].context
+    held = []
     submit = context.submit
     context.submit = lambda *step: held.append(step) if type(step[1]) is kind else submit(*step)
     return held
@@ -48,7 +49,8 @@ def hold_back(cluster: Cluster, kind: type) -> list[tuple]:
 async def test_it_responds_after_two_rounds() -> None:
     cluster, keys = await with_two_keys()
     cluster.network.treat(Fate.DELIVERED, PrepareMany, AcceptMany, answer_after_s=SLOW_S)
-    said, now_s = watch(cluster), asyncio.get_running_loop().time
+    said = watch(cluster)
+    now_s = asyncio.get_running_loop().time
     began_s = now_s()
     assert isinstance(await write_new(cluster, keys), Ended)
     assert (now_s() - began_s) // SLOW_S == 2  # The clock is virtual.

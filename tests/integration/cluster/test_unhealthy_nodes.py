@@ -57,7 +57,8 @@ async def soon() -> None:
 async def test_a_node_whose_clock_is_off_takes_no_writes_until_it_is_right(step_ms: int, when: str) -> None:
     cluster = await form_cluster(wall_steps_ms={0: step_ms} if when == "at the start" else {})
     await soon()
-    bad, clock = cluster.nodes[0], cluster.nodes[0].clock
+    bad = cluster.nodes[0]
+    clock = cluster.nodes[0].clock
     clock.wall_step_ms = step_ms
     await soon()
     if when == "while it runs":
@@ -155,7 +156,8 @@ async def test_a_node_that_hears_nobody_is_not_barred() -> None:
 async def test_peers_refuse_a_node_that_does_not_know_that_its_clock_is_off() -> None:
     """All that brings a ballot or a write of its; not its heartbeats, nor reads, nor the request to settle a key."""
     cluster = await form_cluster()
-    bad, key = cluster.nodes[0], cluster.key_led_by(1)
+    bad = cluster.nodes[0]
+    key = cluster.key_led_by(1)
     await soon()
     bad.wall_watch.look = bad.wall_watch._judge = lambda: None  # type: ignore[method-assign]
     bad.clock.wall_step_ms = HOUR_MS
@@ -389,7 +391,8 @@ async def test_a_node_with_a_full_disk_reads_and_does_not_write() -> None:
 async def test_a_write_is_done_while_two_nodes_take_each_other_for_its_primary(kind: ConditionKind) -> None:
     """Both have just handed over to a third, so they pass writes on; then one's disk fills, and only it knows."""
     cluster = await form_cluster()
-    key, first = cluster.key_led_by(0), cluster.nodes[0]
+    key = cluster.key_led_by(0)
+    first = cluster.nodes[0]
     written = await cluster.put(0, key, b"before", needed=3)
     assert isinstance(written, Written)
     third = cluster.topology.replicas_of(key)[2]
@@ -487,7 +490,8 @@ async def test_a_disk_at_the_edge_does_not_flap() -> None:
 
 async def test_a_small_disk_keeps_a_twentieth() -> None:
     cluster = await form_cluster()
-    node, total = cluster.nodes[0], 20 << 20
+    node = cluster.nodes[0]
+    total = 20 << 20
     node.engine.folder.bytes_total = total
     node.engine.folder.bytes_free = total // 20
     await asyncio.sleep(2 * INTERVAL_S)

@@ -242,7 +242,8 @@ async def test_where_one_was_lost_and_another_is_silent_it_asks_again(fate: Fate
 async def test_where_too_few_are_left_at_the_end_of_the_turn_nothing_is_sent(is_own_left: bool) -> None:
     """And what was not sent is surely not applied; nor does a hint stand for the copies that were asked for."""
     cluster = await known()
-    node, told = cluster.nodes[0], list[WriteOutcome]()
+    node = cluster.nodes[0]
+    told = list[WriteOutcome]()
     node.begin_write(WriteRequest(KEYS[0], b"new", "", Level.WEAK, 2, 0.5), told.append)
     cluster.network.cut_off(1)
     cluster.network.cut_off(2)

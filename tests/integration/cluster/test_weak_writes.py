@@ -121,7 +121,8 @@ class Renewals:
 
     def __init__(self, context: Context) -> None:
         self.begun = self.under_way = self.most_at_once = 0
-        self._hand_over, context.submit = context.submit, self.hand_over
+        self._hand_over = context.submit
+        context.submit = self.hand_over
 
     def hand_over(self, key: bytes, change: Change, needed: int, deadline_s: float, on_outcome: OnOutcome) -> None:
         if change != RENEW:

@@ -264,7 +264,8 @@ async def fill(folder: Path) -> None:
 
 
 if __name__ == "__main__":
-    task, folder = sys.argv[1], Path(sys.argv[2])
+    task = sys.argv[1]
+    folder = Path(sys.argv[2])
     tasks = {
         "hold": hold,
         "forget": forget,

@@ -145,7 +145,8 @@ def unsynced_acknowledgements(trace: list[str]) -> list[str]:
 
     A sync counts when it has returned; strace splits a call that others overtake into two lines.
     """
-    dirty, bad = False, []
+    dirty = False
+    bad = []
     syncing: set[str] = set()
     for line in trace:
         pid = line.split(maxsplit=1)[0]
@@ -164,7 +165,8 @@ def unsynced_acknowledgements(trace: list[str]) -> list[str]:
 
 def test_the_reader_of_traces_finds_an_acknowledgement_before_its_sync() -> None:
     write = '7 pwrite64(5</d/kvstore.db-wal>, "..."..., 4096, 32) = 4096'
-    started, ended = "7 fdatasync(5</d/kvstore.db-wal> <unfinished ...>", "7 <... fdatasync resumed>) = 0"
+    started = "7 fdatasync(5</d/kvstore.db-wal> <unfinished ...>"
+    ended = "7 <... fdatasync resumed>) = 0"
     acknowledge = '6 write(1<pipe:[1]>, "acknowledged 1\\n", 15) = 15'
     assert unsynced_acknowledgements([write, started, ended, acknowledge]) == []
     for early in (

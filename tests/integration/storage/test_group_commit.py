@@ -219,7 +219,8 @@ async def test_the_last_state_of_a_key_in_a_batch_wins(disk: Disk, commits: Grou
 
 
 async def test_of_keeping_and_forgetting_the_later_wins(disk: Disk, commits: GroupCommit) -> None:
-    first, second = Record(1, 1, True, b"1"), Record(2, 2, True, b"2")
+    first = Record(1, 1, True, b"1")
+    second = Record(2, 2, True, b"2")
     commits.keep(b"k", first)
     commits.forget(b"k", 1)
     commits.forget(b"k", 2)
@@ -399,7 +400,8 @@ async def test_leaves_go_with_the_rows_that_changed_them(disk: Disk, commits: Gr
 
 
 async def test_all_leaves_are_written_in_place_of_what_was_lost(disk: Disk, commits: GroupCommit) -> None:
-    disk.engine.folder.leaves, disk.engine.folder.leaves_are_lost = {9: 9}, True
+    disk.engine.folder.leaves = {9: 9}
+    disk.engine.folder.leaves_are_lost = True
     commits.set_leaf(1, 10)
     commits.put(b"a", state(1))
     ticket = commits.set_all_leaves({1: 11, 2: 22})

@@ -26,18 +26,24 @@ from tests.integration.storage.children import batch_number
 from tests.support.repository import ROOT
 
 BATCHES = 20
-HEADER, FRAME_HEADER, PAGE = 32, 24, 4096
+HEADER = 32
+FRAME_HEADER = 24
+PAGE = 4096
 FRAME = FRAME_HEADER + PAGE
 FIELDS = {"page number": 0, "size": 4, "salts": 8, "checksum": 16, "page": FRAME_HEADER}
 
-DATABASE, LOG = "kvstore.db", "kvstore.db-wal"
+DATABASE = "kvstore.db"
+LOG = "kvstore.db-wal"
 
 
 class Log:
     """A log and the database under it, as a killed process left them; and what SQLite makes of a changed log."""
 
     def __init__(self, database: bytes, log: bytes, scratch: Path, page_bytes: int = PAGE) -> None:
-        self.database, self.content, self._scratch, self._names = database, log, scratch, count()
+        self.database = database
+        self.content = log
+        self._scratch = scratch
+        self._names = count()
         self.frame = FRAME_HEADER + page_bytes
         heads = [log[start : start + FRAME_HEADER] for start in range(HEADER, len(log) - self.frame + 1, self.frame)]
         own = [head for head in heads if head[8:16] == log[16:24]]
@@ -76,7 +82,8 @@ class Log:
 
     def check(self, log: bytes, everything: int = BATCHES) -> str | None:
         """What is said of the log, after seeing that it is said if and only if commits are gone."""
-        shown, said = self.commits_shown(log), damage_of_log(log)
+        shown = self.commits_shown(log)
+        said = damage_of_log(log)
         assert (shown < everything) == (said is not None), (shown, said)
         return said
 
@@ -133,7 +140,8 @@ def test_a_last_frame_of_zeros_is_no_damage(log: Log, torn: str) -> None:
 
 def test_a_lost_page_of_the_systems_cache_in_the_last_transaction_is_no_damage(log: Log) -> None:
     """A power cut loses it while all around it arrives: it lies across two frames."""
-    begin, end = log.at(log.last_begins + 1), log.at(log.frames - 1)
+    begin = log.at(log.last_begins + 1)
+    end = log.at(log.frames - 1)
     pages = [start for start in range(0, len(log.content), PAGE) if begin <= start <= end - PAGE - FRAME_HEADER]
     assert pages
     for start in pages:
@@ -408,7 +416,8 @@ def rechained(log: Log, sizes: dict[int, int], byte_order: str = sys.byteorder) 
     made = bytearray(header + struct.pack(">II", *before))
     for frame in range(log.frames):
         start = log.at(frame)
-        head, page = log.content[start : start + 16], log.content[start + FRAME_HEADER : start + log.frame]
+        head = log.content[start : start + 16]
+        page = log.content[start + FRAME_HEADER : start + log.frame]
         if frame in sizes:
             head = head[:4] + sizes[frame].to_bytes(4, "big") + head[8:]
         before = checksum(head[:8] + page, before)
@@ -535,7 +544,8 @@ def complaint_about(database: Path) -> str:
 
 
 async def test_indexes_that_do_not_fit_when_a_log_was_cut_are_made_anew(tmp_path: Path) -> None:
-    copy, folder = tmp_path / "copy", tmp_path / "data"
+    copy = tmp_path / "copy"
+    folder = tmp_path / "data"
     log = await left_by_a_crash(folder, checkpointed=False)
     content = bytearray((folder / DATABASE).read_bytes())
     index_leaf = 0x0A

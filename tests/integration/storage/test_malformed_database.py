@@ -131,7 +131,8 @@ async def test_setting_aside_that_was_cut_short_is_gone_on_with(
     """Else a new database would be made beside the log of the old one, which SQLite would take for its own."""
     (malformed / "kvstore.db-wal").write_bytes(b"the log of the old database")
     (malformed / "log-cut-short").write_text("its log was damaged, too")
-    rename, left = Path.rename, renamed
+    rename = Path.rename
+    left = renamed
 
     def rename_some(path: Path, target: Path) -> Path:
         nonlocal left

@@ -18,7 +18,8 @@ from kvstore.storage.engine import Engine, StorageError
 from kvstore.storage.keyspace import hash_of
 
 PAGE = 4096
-TABLE_LEAF, INDEX_LEAF = 0x0D, 0x0A
+TABLE_LEAF = 0x0D
+INDEX_LEAF = 0x0A
 """What the first byte of a page of SQLite says of it."""
 KEYS = 300
 
@@ -187,7 +188,8 @@ async def test_sound_rows_are_looked_at_once_each_and_nothing_is_found(
     engine = engines(database.parent)
     await engine.open()
     await engine.write(Batch(keep={(b"kept", 5): Record(5, 5, True, b"v")}, drop={key_of(17)}))
-    checked, last = 0, 0
+    checked = 0
+    last = 0
     while True:
         page = await engine.scrub(last, limit)
         assert page.rotten == []
@@ -578,7 +580,8 @@ async def test_any_bit_of_the_rows_or_their_indexes_is_found_or_does_not_matter(
     content = bytearray(_SOUND[0])
     pages = [page for page in range(0, len(content), PAGE) if content[page] in (TABLE_LEAF, INDEX_LEAF)]
     page = data.draw(st.sampled_from([page for page in pages if b"that is long enough" in content[page : page + PAGE]]))
-    byte, bit = data.draw(st.integers(page, page + PAGE - 1)), data.draw(st.integers(0, 7))
+    byte = data.draw(st.integers(page, page + PAGE - 1))
+    bit = data.draw(st.integers(0, 7))
     content[byte] ^= 1 << bit
     folder = tmp_path_factory.mktemp("flipped")
     (folder / "kvstore.db").write_bytes(content)

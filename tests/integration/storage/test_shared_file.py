@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from tests.support.repository import ROOT
-
 import os
 import re
 import shutil
@@ -25,6 +23,7 @@ from kvstore.storage.shared_file.file import SharedFile
 from kvstore.storage.shared_file.filesystem_check import network_in
 from kvstore.storage.shared_file.rows import Cell
 from kvstore.storage.shared_file.transaction import Writing
+from tests.support.repository import ROOT
 
 NOW_MS = 1_800_000_000_000
 
@@ -365,7 +364,8 @@ def test_a_child_opens_the_file_anew_and_both_go_on(file: SharedFile) -> None:
 def test_a_fork_waits_for_the_transaction_of_another_thread(file: SharedFile, path: Path) -> None:
     """Else the child's SQLite would believe that it holds the parent's lock, and both would write at once."""
     file.write(putting(b"a", b"0"))
-    is_within, may_end = threading.Event(), threading.Event()
+    is_within = threading.Event()
+    may_end = threading.Event()
 
     def slow(writing: Writing) -> int:
         is_within.set()
@@ -521,7 +521,8 @@ def test_what_is_acknowledged_was_synced_journal_and_file_and_the_journals_end(
 
 def test_a_file_that_another_process_is_just_making_is_no_strangers(tmp_path: Path) -> None:
     """Its first pages are on their way to the disk: some are there, and the first is not yet."""
-    made, path = tmp_path / "made.db", tmp_path / "app.db"
+    made = tmp_path / "made.db"
+    path = tmp_path / "app.db"
     first = SharedFile(made)
     first.write(lambda file: file.next_version(1))
     first.close()

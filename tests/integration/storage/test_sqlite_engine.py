@@ -287,7 +287,8 @@ async def test_only_the_owner_can_read_the_folder_and_its_files(tmp_path: Path) 
 
 
 async def test_a_folder_with_other_things_in_it_keeps_its_permissions(tmp_path: Path) -> None:
-    shared, empty = tmp_path / "shared", tmp_path / "empty"
+    shared = tmp_path / "shared"
+    empty = tmp_path / "empty"
     for folder in (shared, empty):
         folder.mkdir()
         folder.chmod(0o755)

@@ -58,7 +58,8 @@ class Disk:
         self.nothing_up_to = plan.emptied_to or self.nothing_up_to
         if plan.is_all_emptied:
             assert not self.entries, "some were still needed"
-            self.slots, self.nothing_up_to = {}, 0
+            self.slots = {}
+            self.nothing_up_to = 0
 
     @property
     def entries(self) -> dict[int, bytes]:
@@ -95,7 +96,9 @@ steps = st.one_of(
 
 @given(st.lists(steps, max_size=40), st.integers(1, 4))
 def test_what_was_committed_last_is_what_is_found(story: list[tuple], step: int) -> None:  # type: ignore[type-arg]
-    disk, truth, ballot = Disk(), dict[bytes, ReplicaState](), 0
+    disk = Disk()
+    truth = dict[bytes, ReplicaState]()
+    ballot = 0
     sequences = iter(range(1, 1_000))
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(state_journal, "FOLD_STEP", step)
@@ -141,7 +144,8 @@ def test_what_was_committed_last_is_what_is_found(story: list[tuple], step: int)
 @pytest.mark.parametrize("pace", [0.6, 1.0, 1.4])
 def test_rows_are_written_at_the_folders_own_pace(pace: float) -> None:
     """Not when those of the other replicas are."""
-    journal, written = StateJournal({}, 0, JournalSlots(), pace), 0
+    journal = StateJournal({}, 0, JournalSlots(), pace)
+    written = 0
     for sequence in range(1, 1_000):
         batch = Batch({b"%d" % key: ReplicaState(sequence) for key in range(written, written + 100)})
         plan = journal.plan(batch, sequence)
@@ -271,7 +275,9 @@ async def test_the_sums_of_the_leaves_are_found_whichever_journal_has_them(
     monkeypatch.setattr(leaf_sums, "FOLD_AFTER", 3)
     monkeypatch.setattr(state_journal, "FOLD_ROWS", 30)
     monkeypatch.setattr(state_journal, "FOLD_STEP", 9)
-    random, sums, states = Random(seed), dict[int, int](), dict[bytes, ReplicaState]()
+    random = Random(seed)
+    sums = dict[int, int]()
+    states = dict[bytes, ReplicaState]()
     folder = tmp_path / "0"
     engine = await opened(folder)
     for number in range(1, 61):
@@ -454,7 +460,8 @@ async def test_a_folder_from_before_the_journal_is_given_one(tmp_path: Path) -> 
 
 
 async def test_single_writes_are_journalled_only_after_many_in_a_row_without_a_listing(tmp_path: Path) -> None:
-    engine, limit = SqliteEngine(tmp_path), state_journal.SMALL_COMMITS_MAX
+    engine = SqliteEngine(tmp_path)
+    limit = state_journal.SMALL_COMMITS_MAX
     await engine.open()
     for number in range(limit + 2):
         await engine.write(Batch({b"single-%d" % number: value(number + 1)}))

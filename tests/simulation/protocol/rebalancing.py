@@ -36,7 +36,8 @@ from kvstore.storage.ballot import NONE, SLOT_BITS
 from kvstore.storage.record import Record, ReplicaState
 from tests.simulation.protocol.linearizable import Call
 
-NODES, ATTEMPTS = 6, 4
+NODES = 6
+ATTEMPTS = 4
 KEY = b"k"
 STRIDES = (1, 2, 30)
 """From one ballot of a node to its next: those of others fit between a record and the promise that came with it."""
@@ -119,7 +120,9 @@ class Node:
     """A replica for whoever takes it for one, and a coordinator."""
 
     def __init__(self, topology: Topology, clock: int) -> None:
-        self.state, self.topology, self.clock = ReplicaState(), topology, clock
+        self.state = ReplicaState()
+        self.topology = topology
+        self.clock = clock
         self.prepared = PreparedBallots(lambda _: self.state)
 
 
@@ -127,7 +130,9 @@ class MovingWorld:
     """One schedule."""
 
     def __init__(self, seed: int, options: Options, rules: Rules) -> None:
-        self.random, self.options, self.rules = Random(seed), options, rules
+        self.random = Random(seed)
+        self.options = options
+        self.rules = rules
         self.topologies = [Topology("", 0, (), options.sizes[0], 1, (tuple(range(options.sizes[0])),))]
         """By epoch."""
         self.nodes = [Node(self.topologies[0], self.random.randrange(options.skew)) for _ in range(NODES)]
@@ -166,8 +171,10 @@ class MovingWorld:
         return sum(each.last_move is not None and each.last_move.phase is phase for each in self.topologies)
 
     def _move(self) -> None:
-        last, rules = self.topologies[-1], self.rules
-        homes, move = last.homes[0], last.move
+        last = self.topologies[-1]
+        rules = self.rules
+        homes = last.homes[0]
+        move = last.move
         if move is None:
             if self.random.random() < self.options.rests:
                 return
@@ -242,7 +249,8 @@ class MovingWorld:
         kind = kind or self.random.choices(("read", "put", "cas"), self.options.kinds)[0]
         node = self.random.randrange(self.options.coordinators)
         expected, version = self.random.choice(self.seen[-2:])
-        call, topology = Call(kind, value, expected, self.now), self.nodes[node].topology
+        call = Call(kind, value, expected, self.now)
+        topology = self.nodes[node].topology
         self.history.append(call)
         absent = Condition(ConditionKind.IF_ABSENT)
         condition = absent if version is None else Condition(ConditionKind.IF_VERSION, version)
@@ -273,7 +281,8 @@ class MovingWorld:
         return ("fail" if proposer.sent is None else "unknown"), None
 
     def _read(self, node: int, topology: Topology) -> Steps:
-        needed, slots = topology.majority, topology.replicas_of(KEY)
+        needed = topology.majority
+        slots = topology.replicas_of(KEY)
         first = tuple(self.random.sample(slots, self.random.randint(needed, len(slots))))
         read = StrongRead(KEY, majority=needed, needed=needed, first=first, votes=self._votes(topology))
         end = yield from self._attempts(node, read.run())
@@ -286,7 +295,8 @@ class MovingWorld:
 
     def _attempts(self, node: int, steps: Generator[Any, Any, Any]) -> Generator[Ask, Answers, Any]:
         """Runs steps, but gives up (None) after a few pauses, as a deadline would."""
-        answers, attempts = None, 0
+        answers = None
+        attempts = 0
         while attempts < ATTEMPTS:
             try:
                 step = steps.send(answers)
@@ -328,7 +338,8 @@ class MovingWorld:
     def _end(self, talk: Talk, outcome: str, record: Record | None) -> None:
         self.now += 1
         self.live -= 1
-        talk.call.end, talk.call.outcome = self.now, outcome
+        talk.call.end = self.now
+        talk.call.outcome = outcome
         if record is not None:
             talk.call.seen = record.value.decode()
             if self.seen[-1][1] != record.origin:

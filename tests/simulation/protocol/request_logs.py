@@ -33,9 +33,12 @@ from kvstore.storage.ballot import EPOCH_MS, NONE, unix_ms_of
 from kvstore.storage.record import ReplicaState
 from kvstore.storage.request_log import RequestId
 
-KEY, SLOTS, QUORUM = b"k", (0, 1, 2), 2
+KEY = b"k"
+SLOTS = (0, 1, 2)
+QUORUM = 2
 TOPOLOGY = SimpleNamespace(move=None, replicas_of=lambda key: SLOTS)
-CLOCK_OFFSET_MS_MAX, PURGE_AFTER_MS = 200, 1_000
+CLOCK_OFFSET_MS_MAX = 200
+PURGE_AFTER_MS = 1_000
 
 
 class Violation(Exception):
@@ -102,9 +105,11 @@ class Node:
     """A replica and a primary. It chooses among the three ways to propose as Primary._propose does."""
 
     def __init__(self, world, slot):
-        self.world, self.slot = world, slot
+        self.world = world
+        self.slot = slot
         self.offset_ms = world.random.randrange(CLOCK_OFFSET_MS_MAX)
-        self.state, self.floor = ReplicaState(), NONE
+        self.state = ReplicaState()
+        self.floor = NONE
         self._start(ceiling_ms=0)
 
     def wall_ms(self):
@@ -118,7 +123,8 @@ class Node:
         self.unprepared = UnpreparedPuts(self.ballots, self.slot, CLOCK_OFFSET_MS_MAX / 1000)
         self.prepared = PreparedBallots(lambda _: self.state)
         self.floor_before_start = self.ballots.since(PURGE_AFTER_MS - CLOCK_OFFSET_MS_MAX)
-        self.seal, self.queue = NONE, deque()
+        self.seal = NONE
+        self.queue = deque()
         self.attempt = self.ask = None
 
     def restart(self):
@@ -145,7 +151,8 @@ class Node:
 
     def purge(self):
         if self.seal:
-            self.floor, record = self.seal, self.state.record
+            self.floor = self.seal
+            record = self.state.record
             if record is None or (record.value is None and self.state.promised <= self.floor):
                 self.state = ReplicaState(max(self.floor, self.state.promised), None, self.floor)
 
@@ -177,7 +184,9 @@ class Node:
 
     def _accept_at_once(self, attempt, bound):
         """Return the accept of a write that needs no prepare, or None."""
-        change, request, ballot = attempt.change, attempt.change.request, self.ballots.tick()
+        change = attempt.change
+        request = attempt.change.request
+        ballot = self.ballots.tick()
         if request is not None and request.created_ms <= unix_ms_of(self.known_floor()):
             return None
         if (prepared := self.prepared.take(KEY)) is not None and prepared.ballot > bound:
@@ -207,7 +216,8 @@ class Node:
             self.world.counts["unknown"] += isinstance(stop.value, Uncertain)
             self._end()
             return
-        self.ask, self._answers = step, []
+        self.ask = step
+        self._answers = []
         self.world.messages += [(self, step, slot) for slot in SLOTS]
 
     def on_answer(self, ask, slot, answer):
@@ -231,12 +241,16 @@ class World:
     """The nodes, the clients, the network, and the record of what has taken effect."""
 
     def __init__(self, seed, options):
-        self.random, self.options, self.acceptor = Random(seed), options, Acceptor()
+        self.random = Random(seed)
+        self.options = options
+        self.acceptor = Acceptor()
         self.now_ms = EPOCH_MS + 1_000_000_000
         self.nodes = [Node(self, slot) for slot in SLOTS]
         self.now_ms += 2 * CLOCK_OFFSET_MS_MAX
         self.clients = [Client(name) for name in range(3)]
-        self.writes, self.messages, self.delayed = [], [], []
+        self.writes = []
+        self.messages = []
+        self.delayed = []
         self.counts = Counter()
         self._contents = {}
         self._accepted_by = defaultdict(set)
@@ -245,7 +259,8 @@ class World:
 
     def run(self):
         """Run the schedule and return how often the interesting cases occurred. Raises Violation."""
-        options, random = self.options, self.random
+        options = self.options
+        random = self.random
         actions = {
             self._deliver: 10,
             self._write: 1,
@@ -267,7 +282,8 @@ class World:
     # -- what happens --------------------------------------------------------------------------------------------
 
     def _write(self):
-        kind, value = self.random.choice(self.options.kinds), b"%d000" % (len(self.writes) + 1)
+        kind = self.random.choice(self.options.kinds)
+        value = b"%d000" % (len(self.writes) + 1)
         if kind == "plain put":
             self.random.choice(self.nodes).submit(Put(value, ""))
             return
@@ -359,7 +375,8 @@ class World:
 
     def respond(self, attempt, settled):
         """Check the response that Primary.decided gives for this settled record."""
-        change, request = attempt.change, attempt.change.request
+        change = attempt.change
+        request = attempt.change.request
         outcome = retries.logged_outcome(settled, request, ())
         self.clients[request.client].unfinished.discard(request.number)
         if not isinstance(outcome, Written | Edited):

@@ -34,7 +34,9 @@ class Recovery:
     """Ours, on one key. A mutant leaves something out."""
 
     def __init__(self, world: ForgetfulWorld, slot: int) -> None:
-        self.world, self.slot, self.replica = world, slot, world.replicas[slot]
+        self.world = world
+        self.slot = slot
+        self.replica = world.replicas[slot]
         self.others = tuple(other for other in range(REPLICAS) if other != slot)
 
     def run(self) -> Steps:
@@ -163,7 +165,8 @@ class ForgetfulWorld(World):
         super().__init__(seed, options, rules)
         self.replicas = [WitnessReplica(rules) for _ in range(REPLICAS)]
         self.prepared = [rules.prepared(lambda _, replica=replica: replica.state) for replica in self.replicas]
-        self.amnesia, self.recovery = amnesia, recovery
+        self.amnesia = amnesia
+        self.recovery = recovery
         self.barred: int | None = None
         self.recovering: Conversation | None = None
         self.forgotten = 0
@@ -194,7 +197,8 @@ class ForgetfulWorld(World):
     def _forget(self, slot: int) -> None:
         """Its folder is empty, or an older one; its process dies with what it was about."""
         self._restart(slot)
-        replica, earlier = self.replicas[slot], self._earlier[slot]
+        replica = self.replicas[slot]
+        earlier = self._earlier[slot]
         replica.state = ReplicaState() if self.random.random() < 0.5 else self.random.choice(earlier)
         if replica.state.record is None:
             replica.raise_floor(replica.floor)

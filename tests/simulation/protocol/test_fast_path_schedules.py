@@ -88,7 +88,8 @@ class Comparing(Straight):
     is_first = True
 
     def run(self) -> Steps:
-        is_first, self.is_first = self.is_first, False
+        is_first = self.is_first
+        self.is_first = False
         if not is_first or isinstance(self.change, Merge | Settle) or self.key in self._prepared._ballots:
             return (yield from super().run())
         ballot = self._tick(NONE)

@@ -186,7 +186,8 @@ class BallotIsUsedTwice(PreparedBallots):
     """A prepared ballot stays after it was used, as in gryadka's reference code."""
 
     def take(self, key: bytes) -> Prepared | None:
-        found, state = self._ballots.get(key), self.own_state(key)
+        found = self._ballots.get(key)
+        state = self.own_state(key)
         return Prepared(found[0], state.record) if found and state and state.record else None
 
 
@@ -286,24 +287,31 @@ class PreparedUnderOtherFences(PreparedBallots):
     """Promise and record are what counts."""
 
     def take(self, key: bytes) -> Prepared | None:
-        found, state = self._ballots.pop(key, None), self.own_state(key)
+        found = self._ballots.pop(key, None)
+        state = self.own_state(key)
         if found is None or state is None or state.record is None:
             return None
         return Prepared(found[0], state.record) if (state.promised, state.ballot) == found[:2] else None
 
 
-WEAK_FENCED, MISSED_FENCE = PRESETS["fenced and weak"], PRESETS["fenced, one missed it"]
-FENCED_DELETES, PURGED_FENCES = replace(PRESETS["fenced"], deletes=0.4), PRESETS["fenced, deleted and purged"]
+WEAK_FENCED = PRESETS["fenced and weak"]
+MISSED_FENCE = PRESETS["fenced, one missed it"]
+FENCED_DELETES = replace(PRESETS["fenced"], deletes=0.4)
+PURGED_FENCES = PRESETS["fenced, deleted and purged"]
 LOSSY_FENCED = Options(
     fenced=1.0, loss=0.2, crash=0.1, duplicate=0.0, relay=0.0, kinds=(0, 100, 0), calls=18, concurrency=3, skew=4,
     own_first=0.7,
 )  # fmt: skip
-READ_FENCED, WEAK_READ_FENCED = PRESETS["read under fences"], PRESETS["read under fences, and weak"]
+READ_FENCED = PRESETS["read under fences"]
+WEAK_READ_FENCED = PRESETS["read under fences, and weak"]
 PURGED_READ_FENCED = PRESETS["read under fences, deleted and purged"]
 MISSED_READ_FENCED = PRESETS["read under fences, one missed it"]
 EXPIRING = PRESETS["expiring"]
-DELETIONS, WEAK_DELETIONS = PRESETS["deletions"], PRESETS["deletions and weak"]
-WEAK, COPIES, DUEL = PRESETS["weak, clocks far apart"], PRESETS["many copies"], PRESETS["two proposers and relays"]
+DELETIONS = PRESETS["deletions"]
+WEAK_DELETIONS = PRESETS["deletions and weak"]
+WEAK = PRESETS["weak, clocks far apart"]
+COPIES = PRESETS["many copies"]
+DUEL = PRESETS["two proposers and relays"]
 MUTANTS = {
     # Copies between replicas obey the same rule; else a value that lost appears after the winner.
     "relay-ignores-promise": (Rules(relay_acceptor=AcceptIgnoresPromise()), COPIES, 4_000),

@@ -61,7 +61,8 @@ def test_every_schedule_is_linearizable_while_replicas_change(preset: str) -> No
         world = MovingWorld(seed, PRESETS[preset], Rules())
         world.run()
         assert is_linearizable(world.history), f"{preset}: seed {seed}"
-        done, aborted = done + world.count(Phase.DONE), aborted + world.count(Phase.ABORTED)
+        done = done + world.count(Phase.DONE)
+        aborted = aborted + world.count(Phase.ABORTED)
     assert min(done, aborted) > SEEDS / 4, "changes end, in both ways"
 
 

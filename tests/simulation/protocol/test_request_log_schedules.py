@@ -25,7 +25,8 @@ PRESETS = {
     "request logs, purged": Options(kinds=("delete", "delete", "incr", "create"), retry=1, purge=1),
 }
 ALL, PUTS, CONDITIONS, TRIMMED, PURGED = PRESETS.values()
-SEEDS, MUTANT_SEEDS = 100, 3_000
+SEEDS = 100
+MUTANT_SEEDS = 3_000
 
 
 def holds(seed, options):
@@ -42,9 +43,13 @@ def test_no_schedule_applies_a_write_twice_or_reports_a_wrong_result() -> None:
 
 
 # The product's own functions, which the mutants below wrap.
-look_up, accept, apply_once = retries.look_up, Proposer._accept, Proposer._apply_once
-start, admit = UnpreparedPuts.__init__, UnpreparedPuts.admit
-lower_bound, may_skip_prepare = UnpreparedPuts.lower_bound, UnpreparedPuts.may_skip_prepare
+look_up = retries.look_up
+accept = Proposer._accept
+apply_once = Proposer._apply_once
+start = UnpreparedPuts.__init__
+admit = UnpreparedPuts.admit
+lower_bound = UnpreparedPuts.lower_bound
+may_skip_prepare = UnpreparedPuts.may_skip_prepare
 
 
 def apply_without_looking(self, base, ballot):

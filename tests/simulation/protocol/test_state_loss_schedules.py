@@ -56,7 +56,8 @@ def test_replicas_do_forget() -> None:
     assert sum(world.forgotten for world in worlds) > 50
 
 
-PLAIN, LOSSY = PRESETS["forgetful"], PRESETS["forgetful, lossy"]
+PLAIN = PRESETS["forgetful"]
+LOSSY = PRESETS["forgetful, lossy"]
 MISSED_FENCE = PRESETS["forgetful, a fence that one missed"]
 MUTANTS = {
     # A replica that lost its memory does not vote; else an acknowledged write is lost.

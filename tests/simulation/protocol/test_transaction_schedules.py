@@ -11,7 +11,8 @@ from kvstore.cluster.transactions import transaction, write_batcher
 from kvstore.cluster.transactions.transaction import Propose, Transaction
 from tests.simulation.protocol.transactions import World
 
-_record, _decide = Decision.record, Decide.apply
+_record = Decision.record
+_decide = Decide.apply
 
 
 async def _confirm_nothing(self: Transaction) -> None:

@@ -38,7 +38,8 @@ class WrongClockWorld(World):
 
     def _weak(self, node: int, value: Any) -> Generator[Any, Any, tuple[str, Any]]:
         value = value.encode() if isinstance(value, str) else value
-        above, needed = NONE, self.random.choice((1, 1, 2, 3))
+        above = NONE
+        needed = self.random.choice((1, 1, 2, 3))
         while True:
             ballot = self.tick(node, above)
             record = Record(ballot, ballot, True, value)

@@ -51,7 +51,9 @@ class World:
     """One schedule."""
 
     def __init__(self, seed: int) -> None:
-        self.random, self.tick, self.now_ms = Random(seed), count(1).__next__, EPOCH_MS + 1
+        self.random = Random(seed)
+        self.tick = count(1).__next__
+        self.now_ms = EPOCH_MS + 1
         self.records = {key: Record(1, 1, False, b"") for key in KEYS}
         self.calls: list[Call] = []
         self.due: list[tuple[float, Callable[[], None]]] = []
@@ -177,7 +179,8 @@ def has_an_order(calls: Sequence[Call]) -> bool:
 
     @cache
     def search(left: frozenset[int], values: tuple[bytes, ...]) -> bool:
-        first_end, state = min((calls[at].end for at in left), default=inf), dict(zip(KEYS, values, strict=True))
+        first_end = min((calls[at].end for at in left), default=inf)
+        state = dict(zip(KEYS, values, strict=True))
         for at in left:
             call = calls[at]
             if call.start < first_end and all(state[key] == value for key, value in call.seen):

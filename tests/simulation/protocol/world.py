@@ -46,8 +46,11 @@ from kvstore.storage.ballot import NONE, SLOT_BITS
 from kvstore.storage.record import Record, ReplicaState
 from tests.simulation.protocol.linearizable import EXPIRES, Call
 
-REPLICAS, MAJORITY, ATTEMPTS = 3, 2, 4
-KEY, LOCK = b"k", "lock"
+REPLICAS = 3
+MAJORITY = 2
+ATTEMPTS = 4
+KEY = b"k"
+LOCK = "lock"
 WALLS_APART = 40  # the wall clocks, in deliveries of messages, which are the time of a world
 DONE = object()
 
@@ -103,7 +106,8 @@ class Replica:
     """One replica of the key, what it keeps aside, and its share in raising floors, as in cluster/replica."""
 
     def __init__(self, rules: Rules) -> None:
-        self.rules, self.state = rules, ReplicaState()
+        self.rules = rules
+        self.state = ReplicaState()
         self.kept_aside: dict[int, Record] = {}
         self.under_way: set[int] = set()  # origins of the weak writes that this node coordinates
         self.floor = NONE
@@ -183,7 +187,9 @@ class World:
     """One schedule."""
 
     def __init__(self, seed: int, options: Options, rules: Rules) -> None:
-        self.random, self.options, self.rules = Random(seed), options, rules
+        self.random = Random(seed)
+        self.options = options
+        self.rules = rules
         self.replicas = [Replica(rules) for _ in range(REPLICAS)]
         self.clocks = [self.random.randrange(options.skew) for _ in range(REPLICAS)]
         self.prepared = [rules.prepared(lambda _, replica=replica: replica.state) for replica in self.replicas]
@@ -228,7 +234,8 @@ class World:
     def _begin_missed(self) -> None:
         """One ballot with a fence on two replicas and without it on the third: what else takes many schedules."""
         self.granted = 2
-        fenced, weak = self.tick(0), self.tick(1, above=self.clocks[0] << SLOT_BITS)
+        fenced = self.tick(0)
+        weak = self.tick(1, above=self.clocks[0] << SLOT_BITS)
         first = Record(fenced, fenced, False, b"first", fences={LOCK: self.granted})
         missed = self.random.randrange(REPLICAS)
         for slot, replica in enumerate(self.replicas):
@@ -257,7 +264,8 @@ class World:
 
     def _put(self, node: int, value: str | None, condition: Condition = ALWAYS) -> Put:
         """The change of a write that `node` coordinates, or hands over to another."""
-        moment, now_ms = self._moment(node, value), self.wall(node)
+        moment = self._moment(node, value)
+        now_ms = self.wall(node)
         return self.rules.put(_bytes(value), "", condition, moment, now_ms, self._fence())
 
     def _fence(self) -> Fence | None:
@@ -423,7 +431,8 @@ class World:
 
     def _attempts(self, steps: Generator[Any, Any, Any], node: int) -> Generator[Any, Any, Any]:
         """Runs steps, but gives up (None) after a few pauses, as a deadline would."""
-        answers, attempts = None, 0
+        answers = None
+        attempts = 0
         while True:
             try:
                 step = steps.send(answers)
@@ -534,7 +543,8 @@ class World:
         if self.rules.seals and not replica.gates.may_purge(0, floor):
             return
         replica.is_touched = False
-        gates, state = replica.gates, replica.state
+        gates = replica.gates
+        state = replica.state
         replica.raise_floor(floor)
         yield
         if replica.gates is not gates:
@@ -570,7 +580,8 @@ class World:
         talk.number += 1
         grant = ask.request.grant
         talk.grants = ask.grants or (lambda answer: type(answer) is grant)
-        talk.quorum, talk.answers = Quorum(ask.needed, len(slots)), []
+        talk.quorum = Quorum(ask.needed, len(slots))
+        talk.answers = []
         for slot in slots:
             if slot == talk.node and self.random.random() < self.options.own_first:
                 self.events.append(("answer", talk, talk.number, slot, self.replicas[slot].handle(ask.request)))
@@ -686,7 +697,8 @@ class World:
         self.history.append(call)
         outcome, record = self._alone(self._read(0))
         self.now += 1
-        call.outcome, call.end = outcome, self.now
+        call.outcome = outcome
+        call.end = self.now
         call.seen = record.value.decode() if record is not None and record.value is not None else None
 
     def _compare(self, source: Replica, target: Replica, merge: dict[int, Record]) -> None:

@@ -22,7 +22,9 @@ from kvstore.cli.common.global_options import Choices
 from kvstore.cli.common.key_requests import fence_of, is_meant_for_a_read
 from kvstore.values import Fence
 
-DEFAULT, ENVIRONMENT, LINE = ParameterSource.DEFAULT, ParameterSource.ENVIRONMENT, ParameterSource.COMMANDLINE
+DEFAULT = ParameterSource.DEFAULT
+ENVIRONMENT = ParameterSource.ENVIRONMENT
+LINE = ParameterSource.COMMANDLINE
 NODES = ("http://a", "http://b")
 
 

@@ -38,7 +38,8 @@ class Reached:
     endpoint_at = Nodes.endpoint_at
 
     def __init__(self, endpoints: tuple[str, ...], nodes: dict[str, str]) -> None:
-        self.endpoints, self.nodes = endpoints, nodes
+        self.endpoints = endpoints
+        self.nodes = nodes
         self.asked: list[str] = []
 
     async def look(self, path: str, *, only: str, timeout_s: float) -> Any:

@@ -207,7 +207,8 @@ def test_without_its_note_nobody_knows_a_key(tmp_path: Path) -> None:
 def test_what_a_killed_export_left_is_whole_and_used_up_by_the_next(
     folder: Path, monkeypatch: pytest.MonkeyPatch, deadly: str
 ) -> None:
-    old, new = {"file": Stored(b"old", "text/css", SOON)}, {"file": Stored(b"new", "text/html", None)}
+    old = {"file": Stored(b"old", "text/css", SOON)}
+    new = {"file": Stored(b"new", "text/html", None)}
 
     def dies(*_: object, **__: object) -> None:
         raise KeyboardInterrupt

@@ -121,7 +121,8 @@ def test_ours_can_be_read_and_names_every_profile_that_needs_more_room() -> None
     assert STRONG in told.named("steps")
 
 
-KEPT, BROKEN = Row(Measured("r", 1, 0, 1, 1), Limits(), []), Row(Measured("r", 1, 0, 9, 9), Limits(5), ["p95_ms"])
+KEPT = Row(Measured("r", 1, 0, 1, 1), Limits(), [])
+BROKEN = Row(Measured("r", 1, 0, 9, 9), Limits(5), ["p95_ms"])
 
 
 @pytest.mark.parametrize(

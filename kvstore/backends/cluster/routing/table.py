@@ -87,7 +87,10 @@ class RoutingTable:
         turn: any number. Which of its replicas a client asks about a key is always the same, and clients of different
         turns share the replicas among them.
         """
-        self._overview, self._endpoints, self._fit, self._turn = overview, endpoints, frozenset(fit), turn
+        self._overview = overview
+        self._endpoints = endpoints
+        self._fit = frozenset(fit)
+        self._turn = turn
         self._zones = {member.name: member.zone for member in overview.members}
         self._names = {member.slot: member.name for member in overview.members}
         self._chosen: dict[tuple[int, bool], str | None] = {}
@@ -175,11 +178,13 @@ class Router:
     route_of = staticmethod(route_of)
 
     def __init__(self, endpoints: Sequence[str], ask: Ask, source: random.Random | None = None) -> None:
-        self._endpoints, self._loop = endpoints, asyncio.get_running_loop()
+        self._endpoints = endpoints
+        self._loop = asyncio.get_running_loop()
         self._is_closed = False
         self._several: set[str] = set()
         """Behind which there are several nodes."""
-        self._ask, self._random = ask, source or random.Random()
+        self._ask = ask
+        self._random = source or random.Random()
         self._turn = self._random.randrange(1 << 16)
         self._table: RoutingTable | None = None
         self._asked_for = 0
@@ -195,7 +200,8 @@ class Router:
 
     async def close(self) -> None:
         """Learns nothing more."""
-        self._next_look_s, self._is_closed = float("inf"), True
+        self._next_look_s = float("inf")
+        self._is_closed = True
         if self._looking is not None:
             self._looking.cancel()
             await asyncio.wait([self._looking])
@@ -242,7 +248,8 @@ class Router:
 
     def _doubt(self) -> None:
         if not self._is_doubted:
-            self._pause_s, self._is_doubted = LOOK_AGAIN_S, True
+            self._pause_s = LOOK_AGAIN_S
+            self._is_doubted = True
             self._next_look_s = min(self._next_look_s, self._in(LOOK_AGAIN_S))
 
     # -- looking ---------------------------------------------------------------------------------------------------

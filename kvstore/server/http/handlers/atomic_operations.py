@@ -97,7 +97,9 @@ async def _value(visit: Visit) -> tuple[bytes, str]:
 
 async def write(visit: Visit, action: Set | Add | Append | Touch) -> Answer:
     """Does that to the key in the path, on the conditions of the headers."""
-    key, headers, choice = visit.name, visit.head.headers, visit.choice
+    key = visit.name
+    headers = visit.head.headers
+    choice = visit.choice
     condition, narrower = write_condition(headers, choice.level)
     edit = Edit(action, condition, None, fence_of(headers, choice.level, is_read=False), choice.ttl_ms)
     request = _request_id_of(visit, action) if narrower is None else None
@@ -208,9 +210,11 @@ async def transact(
 def _refusal(visit: Visit, edits: atomic_writes.Edits, failed: Failed, ended: Ended, place: Members) -> Problem:
     why = failed.why
     problem = Problem.of(refusal_of_edit(edits[failed.place][1], why, verb_of(edit for _, edit in edits)))
-    problem.told, problem.headers = _receipt(visit, ended.replicas), REPLAYED * ended.is_replay
+    problem.told = _receipt(visit, ended.replicas)
+    problem.headers = REPLAYED * ended.is_replay
     if isinstance(why, Conflict) and why.turn:
-        place, visit.has_waited = place | {"turn": why.turn}, True
+        place = place | {"turn": why.turn}
+        visit.has_waited = True
     problem.fields = {**problem.fields, **place}
     return problem
 

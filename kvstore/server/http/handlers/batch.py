@@ -159,14 +159,18 @@ def parse_operation(sent: Sent, choice: Choice, value_bytes_max: int) -> ReadReq
         return ReadRequest(key, choice.level, choice.reads_needed, choice.timeout_s, fence_in(operation, choice.level))
     if operation.op == "delete":
         refuse_fields(operation, _FOR_PUT_ONLY)
-        value, content_type = None, ""
+        value = None
+        content_type = ""
     else:
         value = value_in(operation.value, operation.value_base64, value_bytes_max)
         content_type = validation.content_type(operation.content_type or DEFAULT_CONTENT_TYPE)
-    level, needed, timeout_s = choice.level, choice.writes_needed, choice.timeout_s
+    level = choice.level
+    needed = choice.writes_needed
+    timeout_s = choice.timeout_s
     if operation.if_match is operation.create is operation.ttl is operation.fence is UNSET:  # as nearly always
         return WriteRequest(key, value, content_type, level, needed, timeout_s)
-    condition, fence = validation.condition(condition_in(operation), level), fence_in(operation, level)
+    condition = validation.condition(condition_in(operation), level)
+    fence = fence_in(operation, level)
     ttl_ms = 0 if operation.ttl is UNSET else parse_ttl(operation.ttl)
     return WriteRequest(key, value, content_type, level, needed, timeout_s, condition, ttl_ms, fence)
 
@@ -242,12 +246,17 @@ class BatchRun:
         sizes: Mapping[bytes, int] | None = None,
     ) -> None:
         """sizes: of the stored values. It is given where the operations need more memory than they may use at once."""
-        self._sizes, self._bytes_under_way = sizes, 0
+        self._sizes = sizes
+        self._bytes_under_way = 0
         self._written_keys: set[bytes] = set()
-        self._service, self._choice, self._request_id, self._caller = service, choice, request_id, caller
+        self._service = service
+        self._choice = choice
+        self._request_id = request_id
+        self._caller = caller
         self._backend = service.backend
         loop = asyncio.get_running_loop()
-        self._call_soon, self._clock = loop.call_soon, loop.time
+        self._call_soon = loop.call_soon
+        self._clock = loop.time
         self._began_s = self._clock()
         self._bytes_left = ANSWER_BYTES_MAX
         self._results: list[Result] = []
@@ -279,12 +288,15 @@ class BatchRun:
         """For the audit log: the operations, and what is known of their ends by the time that this is read."""
         for named, result in zip(map(name_of, operations), self._results, strict=False):
             if named.op in ("get", "put", "delete") and isinstance(named.key, str):
-                right, key = Right.READ if named.op == "get" else Right.WRITE, named.key[:KEY_BYTES_MAX]
+                right = Right.READ if named.op == "get" else Right.WRITE
+                key = named.key[:KEY_BYTES_MAX]
                 yield {"method": named.op.upper(), "right": right, "key": key, "status": result.get("status")}
 
     def _sort(self, operations: Sequence[Sent]) -> None:
         """Those that may begin at once, those that wait for others, and those that are refused."""
-        choice, value_bytes_max, keys = self._choice, self._service.value_bytes_max, set[bytes]()
+        choice = self._choice
+        value_bytes_max = self._service.value_bytes_max
+        keys = set[bytes]()
         sent = 0
         for index, operation in enumerate(operations):
             try:
@@ -499,7 +511,8 @@ async def post_batch(visit: Visit) -> Answer:
     sessions.refuse(visit)
     operations = parse_batch(await visit.read(BATCH_BODY_BYTES_MAX))
     choose_anew(visit)
-    service, choice = visit.service, visit.choice
+    service = visit.service
+    choice = visit.choice
     run = await reserved_run(visit, operations, visit.body_bytes)
     visit.deeds = run.deeds(operations)
     visit.keys = chain(visit.keys, (key.encode() for one in operations if type(key := name_of(one).key) is str))

@@ -81,11 +81,14 @@ class _SharedRequest:
 
     def start(self, body: bytes) -> None:
         """Dispatch all calls. Raises Problem."""
-        visit, calls = self._visit, _parse(body)
+        visit = self._visit
+        calls = _parse(body)
         outer = visit.head.headers
         inherited = CIMultiDict([(name, outer[name]) for name in _INHERITED if name in outer])
         parsed: dict[tuple[str, str | None], dict[Any, Any]] = {}
-        visit.has_waited, self._running = True, len(calls)  # The calls have their own latencies.
+        # The calls have their own latencies.
+        visit.has_waited = True
+        self._running = len(calls)
         for index, call in enumerate(calls):
             headers = inherited.copy()
             headers.update(call.headers)
@@ -110,7 +113,8 @@ class _SharedRequest:
     def _flush(self) -> None:
         """Send the responses that are ready. HTTP/1.0 has no chunks, so there they wait for the last call."""
         self._timer = None
-        head, transport = self._visit.head, cast("asyncio.WriteTransport | None", self._visit.client.transport)
+        head = self._visit.head
+        transport = cast("asyncio.WriteTransport | None", self._visit.client.transport)
         if transport is not None and not transport.is_closing() and head.version == HttpVersion11 and head.keep_alive:
             transport.write((b"" if self._is_streaming else _STREAM_HEAD) + self._chunk())
             self._is_streaming = True
@@ -124,5 +128,6 @@ class _SharedRequest:
             self._visit.tell(Answer(200, _HEADERS, _encode_lines(self._finished)))
 
     def _chunk(self) -> bytes:
-        lines, self._finished = _encode_lines(self._finished), []
+        lines = _encode_lines(self._finished)
+        self._finished = []
         return b"%x\r\n%b\r\n" % (len(lines), lines)

@@ -107,8 +107,11 @@ class KeyValue:
     """
 
     def __init__(self, service: Service) -> None:
-        self._service, self._backend, self._view = service, service.backend, service.view
-        self._value_bytes_max, self._budget = service.value_bytes_max, service.budget
+        self._service = service
+        self._backend = service.backend
+        self._view = service.view
+        self._value_bytes_max = service.value_bytes_max
+        self._budget = service.budget
 
     async def get(self, visit: Visit) -> None:
         """GET and HEAD."""
@@ -117,7 +120,8 @@ class KeyValue:
 
     def begin_get(self, visit: Visit, body: bytes) -> None:
         """The same without a task."""
-        choice, at = visit.choice, ("read", visit.query)
+        choice = visit.choice
+        at = ("read", visit.query)
         found = visit.parsed.get(at)
         if found is None:
             headers = visit.head.headers
@@ -177,7 +181,8 @@ class KeyValue:
         condition, narrower, fence, content_type, turn = asked
         if choice.at_least:
             self._backend.write_above(choice.at_least)
-        has_key, request = bool(choice.idempotency) or IDEMPOTENCY_KEY in visit.head.headers, None
+        has_key = bool(choice.idempotency) or IDEMPOTENCY_KEY in visit.head.headers
+        request = None
         if has_key and not choice.keep_ttl and narrower is None:
             request = batches.request_id_of(visit, b"delete" if value is None else b"put", value)
             choice = visit.choice
@@ -185,7 +190,9 @@ class KeyValue:
             visit.body = value or b""
             visit.follow(atomic_operations.write(visit, Set(value, content_type, choice.keep_ttl)))
             return
-        level, needed, timeout_s = choice.level, choice.writes_needed, choice.timeout_s
+        level = choice.level
+        needed = choice.writes_needed
+        timeout_s = choice.timeout_s
         if condition.kind:
             own = visit.client.turns.pop(visit.name, 0)
             turn = own if turn is None else turn
@@ -226,7 +233,8 @@ class KeyValue:
         self._backend.begin_write(wanted, ended)
 
     def _written(self, visit: Visit, wanted: WriteRequest, outcome: WriteOutcome) -> Answer:
-        level, view = wanted.level, self._view
+        level = wanted.level
+        view = self._view
         if not isinstance(outcome, Written):
             problem = key_problem(view, wanted, outcome)
             visit.has_record = wanted.request is not None and isinstance(outcome, Conflict)
@@ -256,7 +264,8 @@ class KeyValue:
             if isinstance(found, VersionMissing):
                 raise version_lost_problem(self._view, wanted, found, has_session=visit.session is not None)
             raise key_problem(self._view, wanted, found)
-        record, level = found.record, wanted.level
+        record = found.record
+        level = wanted.level
         told = receipt(self._view, level, wanted.needed, found.acks, found.replicas)
         now_ms = self._service.wall_ms()
         if record is not None and level is not Level.STRONG:
@@ -331,8 +340,12 @@ async def list_keys(visit: Visit) -> Answer:
 async def readable_page(visit: Visit, after: bytes, limit: int) -> tuple[Page[ScanEntry], str]:
     """Of the keys below the request's prefix that its caller may read; and the receipt. Raises Problem."""
     sessions.refuse(visit)
-    service, choice = visit.service, visit.choice
-    level, needed, told, timeout_s = choice.level, choice.reads_needed, "", choice.timeout_s
+    service = visit.service
+    choice = visit.choice
+    level = choice.level
+    needed = choice.reads_needed
+    told = ""
+    timeout_s = choice.timeout_s
     if choice.values:
         page_bytes = min(limit * service.value_bytes_max, SCAN_VALUE_BYTES_MAX + service.value_bytes_max)
         timeout_s = await service.budget.reserve(visit, page_bytes)

@@ -155,7 +155,8 @@ class Leases:
         return {"name": name, self.holder: grant.owner, **told}
 
     async def _acquire(self, visit: Visit, wish: Wish, wait_s: float, client: WaitingClient) -> outcomes.AcquireOutcome:
-        timeout_s, now_s = visit.choice.timeout_s, asyncio.get_running_loop().time
+        timeout_s = visit.choice.timeout_s
+        now_s = asyncio.get_running_loop().time
         if not wait_s:
             return await visit.service.locks.acquire(visit.name, wish, wait_s, timeout_s, client)
         waited_s = bodies.waited_s(visit.head.headers)

@@ -56,7 +56,8 @@ class _Address(_Body):
     address: str
 
     def step(self) -> steps.Step:
-        name, address = _parsed("name", self.name, parse_name), _parsed("address", self.address, parse_address)
+        name = _parsed("name", self.name, parse_name)
+        address = _parsed("address", self.address, parse_address)
         if address.is_wildcard:
             raise bad("address", f"{address} is one to listen on; write where the other members reach {name}")
         return steps.Address(name, address.host, address.port)

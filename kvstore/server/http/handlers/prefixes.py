@@ -36,7 +36,8 @@ async def delete(visit: Visit) -> Answer:
         raise bad("prefix", "it is empty, and nothing was deleted; add all=true if every key is meant")
     refuse_conditions(visit.head.headers)
     await visit.read(0)
-    walk, deleted = _Walk(visit), 0
+    walk = _Walk(visit)
+    deleted = 0
     try:
         async for keys in walk.pages(None if visit.choice.limit else DELETED_BYTES_MAX):
             operations = [WrittenOperation("delete", key) for key in keys]
@@ -62,7 +63,9 @@ class _Walk:
         self._after: bytes | None = visit.choice.after.encode()
 
     async def pages(self, bytes_max: int | None = None) -> AsyncIterator[list[str]]:
-        visit, choice, now_s = self._visit, self._visit.choice, asyncio.get_running_loop().time
+        visit = self._visit
+        choice = self._visit.choice
+        now_s = asyncio.get_running_loop().time
         while self._after is not None:
             visit.confirm_caller()
             (entries, self._after), _ = await readable_page(visit, self._after, choice.limit or LIST_LIMIT_MAX)

@@ -51,7 +51,8 @@ class Reference:
 
     async def home(self, visit: Visit) -> Answer:
         """GET /: what this node is, and for who names text/html or text/markdown the whole reference."""
-        request, document = visit.head, self._described()
+        request = visit.head
+        document = self._described()
         accept = ",".join(request.headers.getall(hdrs.ACCEPT, ()))
         if "text/html" in accept.lower() and accepts(accept, "text/html"):
             own_url = f"{self._service.scheme}://{escape(request.headers.get('Host', ''))}"
@@ -86,7 +87,8 @@ class Reference:
 
     def _page(self, blocks: Sequence[Block]) -> str:
         """For people: this node and its cluster, and below them the blocks."""
-        view, reasons = self._service.view, escape("; ".join(self._service.view.unready()))
+        view = self._service.view
+        reasons = escape("; ".join(self._service.view.unready()))
         members = [f"<tr><td>{_link(one.name, one.http)}<td>{one.state}<td>{escape(one.zone)}" for one in view.members]
         subjects = [block.text for block in blocks if isinstance(block, Heading) and block.level == 2]
         return PAGE.format(

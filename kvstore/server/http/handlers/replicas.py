@@ -22,7 +22,9 @@ SHOWN_BYTES_MAX = 64 * 1024
 
 async def list_compared(visit: Visit) -> Answer:
     """GET /v1/replicas."""
-    copies, choice, after = _copies(visit), visit.choice, visit.choice.after.encode()
+    copies = _copies(visit)
+    choice = visit.choice
+    after = visit.choice.after.encode()
     unheard: set[str] = set()
 
     async def fetch(prefix: bytes, limit: int) -> Page[Compared]:
@@ -40,7 +42,8 @@ async def list_compared(visit: Visit) -> Answer:
 
 async def show_values(visit: Visit) -> Answer:
     """GET /v1/replicas/values. The key is a parameter, for browsers can't send `..` in a path."""
-    copies, left_s = _copies(visit), await visit.service.budget.reserve_key(visit, visit.choice.key)
+    copies = _copies(visit)
+    left_s = await visit.service.budget.reserve_key(visit, visit.choice.key)
     return json_answer(_key(await copies.of_key(visit.choice.key, left_s)))
 
 

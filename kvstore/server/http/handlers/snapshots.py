@@ -88,10 +88,12 @@ def _reading() -> Iterator[None]:
 
 async def restore(visit: Visit) -> Answer:
     """POST /v1/restore."""
-    backend, limit = visit.service.backend, visit.service.value_bytes_max
+    backend = visit.service.backend
+    limit = visit.service.value_bytes_max
     part = await visit.read_json(BATCH_BYTES_MAX + limit, lambda body: decode_json(body, Part))
     rows = _check(part, limit)
-    visit.deeds, visit.has_waited = [{"restored": len(part.entries)}], True
+    visit.deeds = [{"restored": len(part.entries)}]
+    visit.has_waited = True
     try:
         await backend.restoring.take(part)
         if rows:

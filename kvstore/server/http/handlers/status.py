@@ -23,7 +23,8 @@ async def live(visit: Visit) -> Answer:
 
 async def ready(visit: Visit) -> Answer:
     """GET /readyz: 503 with reasons while requests had better go elsewhere."""
-    service, access = visit.service, visit.service.access
+    service = visit.service
+    access = visit.service.access
     draining = ("the node is stopping",) if service.overload.waiters.is_stopping else ()
     unconfirmed = () if access is None or access.keyring.is_fresh(service.wall_ms()) else (UNCONFIRMED,)
     return _report("ready", (*draining, *service.view.unready(), *unconfirmed))
@@ -77,7 +78,8 @@ async def homes(visit: Visit) -> Answer:
 
 async def placement(visit: Visit) -> Answer:
     """GET /v1/cluster/partitions: the replica set of a key, and with versions=true what each replica holds."""
-    view, choice = visit.service.view, visit.choice
+    view = visit.service.view
+    choice = visit.choice
     if not view.topology.epoch:
         raise Problem("quorum-unavailable", "This node is no member of a cluster, and knows no replicas. Ask a member.")
     held = await visit.service.backend.versions(choice.key, choice.timeout_s) if choice.versions else None
@@ -106,7 +108,8 @@ def _replica(view: ClusterView, slot: int, held: Mapping[str, int | Unreachable 
 
 async def repair(visit: Visit) -> Answer:
     """POST /v1/repair: what nodes do by themselves, done by hand."""
-    choice, topology = visit.choice, visit.service.view.topology
+    choice = visit.choice
+    topology = visit.service.view.topology
     if choice.partition > (last := topology.partitions - 1):
         detail = f"Parameter 'partition': there is none of that number; they go from 0 to {last}."
         raise Problem("bad-parameter", detail, parameter="partition", limit=last)

@@ -40,7 +40,9 @@ class _Wanted(Struct, forbid_unknown_fields=True):
 async def create(visit: Visit) -> Answer:
     """POST: the only answer that has the token itself."""
     wanted = await visit.read_json(BODY_BYTES_MAX, lambda body: decode_strictly(body, _Wanted))
-    name, caller, access = _checked(wanted.name), visit.caller, visit.service.access
+    name = _checked(wanted.name)
+    caller = visit.caller
+    access = visit.service.access
     try:
         grants = tuple(dict.fromkeys(map(Grant.parse, wanted.allow)))
     except ValueError as wrong:
@@ -48,7 +50,8 @@ async def create(visit: Visit) -> Answer:
     visit.deeds = [{"name": name, "allow": list(map(str, grants))}]
     if access is not None and (beyond := _beyond(caller, grants)) is not None:
         raise access.lacking(caller, Grant(Right.ADMIN, beyond.prefix))
-    secret, now_ms = tokens.new_secret(), visit.service.wall_ms()
+    secret = tokens.new_secret()
+    now_ms = visit.service.wall_ms()
     ends = (caller.expires_ms, None if wanted.expires is None else now_ms + _lifetime_ms(wanted.expires))
     token = Token(name, tokens.digest_of(secret), grants, now_ms, caller.name, min(filter(None, ends), default=None))
     with _table(visit, "changed", MADE_UNKNOWN) as register:
@@ -66,7 +69,8 @@ async def list_all(visit: Visit) -> Answer:
 
 async def revoke(visit: Visit) -> Answer:
     """DELETE. The node that answers refuses the token from then on."""
-    name, service = _checked(visit.name), visit.service
+    name = _checked(visit.name)
+    service = visit.service
     await visit.read(0)
     with _table(visit, "changed", REVOKED_UNKNOWN) as register:
         gone = await tokens.remove(

@@ -29,14 +29,16 @@ LOOK_S = 0.5
 """So often each stream's token and reader are looked at."""
 QUIET_LOOKS = 4
 """After so many without an event it is sent a sign of life."""
-BACKLOG_BYTES_MAX, BURST_BYTES_MAX = 1024 * 1024, 32 * 1024 * 1024
+BACKLOG_BYTES_MAX = 1024 * 1024
+BURST_BYTES_MAX = 32 * 1024 * 1024
 """What may wait for a reader: at more than SLOW_LOOKS looks in a row, and for a moment."""
 SLOW_LOOKS = 2
 CHUNK_BYTES = 64 * 1024
 STREAMS_A_TURN = 100
 ROOM_S = 0.02
 """So often it is seen whether who catches up has read."""
-STOPPING, TOO_SLOW = "this node is stopping", "events came faster than they were read, and were dropped"
+STOPPING = "this node is stopping"
+TOO_SLOW = "events came faster than they were read, and were dropped"
 
 
 class Streams:
@@ -59,7 +61,8 @@ class Streams:
             return Answer(200, STREAM_HEADERS, b"")
         if len(self.open) >= self._count_max:
             raise overloaded(f"{self._count_max:,} watch at this node already, which is all it can take. Ask another.")
-        stream, service = Stream(self, visit), visit.service
+        stream = Stream(self, visit)
+        service = visit.service
         self.open[stream] = None
         self._looking = service.tasks.keep_running(self._looking, self._look, "look after watchers")
         service.overload.beginning_watches += 1
@@ -85,7 +88,8 @@ class Streams:
     def encoded(self, event: Event, values: bool) -> bytes:
         """As it stands in a stream."""
         if event is not self._event:
-            self._event, self._encoded = event, {}
+            self._event = event
+            self._encoded = {}
         if values not in self._encoded:
             record = event.record
             data = {"key": event.key.decode(), "kind": event.kind, "version": version_text(record.origin)}
@@ -122,9 +126,12 @@ class Stream(Answer):
 
     def __init__(self, streams: Streams, visit: Visit) -> None:
         super().__init__(200, STREAM_HEADERS + shared_with_origin(visit.head), b"")
-        self._streams, self._visit, self.keep_alive = streams, visit, False
+        self._streams = streams
+        self._visit = visit
+        self.keep_alive = False
         self._connection = cast(Connection, visit.request.protocol)
-        self.wants_values, self._is_chunked = visit.choice.values, visit.head.version == HttpVersion11
+        self.wants_values = visit.choice.values
+        self._is_chunked = visit.head.version == HttpVersion11
         self._sees_all = visit.caller.name is None
         self.watch: Watch | None = None
         self.is_due = self._is_flowing = self._was_reset = self._resumes = False
@@ -137,7 +144,8 @@ class Stream(Answer):
 
     async def begin(self) -> None:
         """From now on events are kept for it. Raises Blind."""
-        visit, choice = self._visit, self._visit.choice
+        visit = self._visit
+        choice = self._visit.choice
         self._connection.become_stream(lambda: self._streams.flush_soon(self))
         after = visit.head.headers.get("Last-Event-ID") or choice.after
         self._resumes = bool(after)
@@ -196,7 +204,9 @@ class Stream(Answer):
         """See Watcher."""
         self._streams.resets += 1
         self._backlog.clear()
-        self._backlog_bytes, self._why_reset, self._was_reset = 0, reason, True
+        self._backlog_bytes = 0
+        self._why_reset = reason
+        self._was_reset = True
         self._streams.flush_soon(self)
 
     def end(self, reason: str) -> None:
@@ -228,7 +238,8 @@ class Stream(Answer):
             self._why_reset = None
             self._send(b"event: reset\nid: %b\ndata: %b\n\n" % (self.watch.id().encode(), data))
         elif self._backlog:
-            some, size = [], 0
+            some = []
+            size = 0
             while self._backlog and size < CHUNK_BYTES:
                 some.append(self._backlog.popleft())
                 size += len(some[-1])

@@ -35,7 +35,8 @@ def _fingerprints(
 ) -> Fingerprints | None:
     if not batches.has_key(visit):
         return None
-    own, limits = at_limit(visit.service.value_bytes_max), legacy.value_limits(edits)
+    own = at_limit(visit.service.value_bytes_max)
+    limits = legacy.value_limits(edits)
     return Fingerprints(of_edits(edits, conditions), own, lambda: map(at_limit, limits), is_exhaustive=not limits)
 
 
@@ -50,7 +51,8 @@ async def read(visit: Visit, first_key: bytes) -> NameReused:
 
 def replay(visit: Visit, found: NameReused, request: Fingerprints, edit_count: int) -> Ended:
     """Return the recorded outcome if the verdict belongs to this request. Raises Problem otherwise."""
-    verdict, answer = found.verdict, found.verdict.answer
+    verdict = found.verdict
+    answer = found.verdict.answer
     visit.has_record = visit.is_compared = True
     match = request.match(verdict.versioned_fingerprint, verdict.fingerprint)
     if match is Match.SAME:

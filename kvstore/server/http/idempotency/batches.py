@@ -39,7 +39,8 @@ from kvstore.storage.request_log import RequestId
 
 ASK_AGAIN = "It may be applied, now or later: send the same again, with the same Idempotency-Key, to find out."
 KEPT = " This answer is kept for its idempotency key: to have the request run again, give it another."
-LOOK_S, INSIST_S = 0.05, 0.25
+LOOK_S = 0.05
+INSIST_S = 0.25
 """Between two looks at a note, and between two tries to end one."""
 _KEY = re.compile("[ -~]{1,255}")
 _WORTH_ANOTHER_TRY = (401, 503, 507)
@@ -125,7 +126,8 @@ def remembered(serve: Serve, body_bytes_max: int) -> Serve:
 
 
 def _fingerprints_of(visit: Visit, body: bytes) -> Fingerprints:
-    head, choice = visit.head, visit.choice
+    head = visit.head
+    choice = visit.choice
     path = head.raw_path.partition("?")[0]
     page = (choice.prefix, choice.after, choice.limit, choice.all) if path == LISTING else None
     request = legacy.HttpRequest(head.method, path, head.headers.get("KV-Lock-Token"), page, body)
@@ -137,7 +139,9 @@ class _Memory:
     """The note of one request."""
 
     def __init__(self, visit: Visit, request: Fingerprints) -> None:
-        self._visit, self._request, self._backend = visit, request, visit.service.backend
+        self._visit = visit
+        self._request = request
+        self._backend = visit.service.backend
         self.key = REGISTER + b"answer/" + blake2b(once_of(visit).name, digest_size=16).hexdigest().encode()
         visit.keys = (self.key,)
         run = secrets.token_bytes(8) + b"".join(self._slots("self"))
@@ -161,7 +165,8 @@ class _Memory:
 
     async def claim(self) -> Answer | None:
         """The first answer; None where this request is the first. Raises Problem."""
-        visit, running = self._visit, self._running
+        visit = self._visit
+        running = self._running
         while isinstance(claimed := await self._write(running, IF_ABSENT), requests.Conflict):
             gone = self._slots("down")
             note = (await self._read())[0] or running

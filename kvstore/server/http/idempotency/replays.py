@@ -43,7 +43,8 @@ def replaying(serve: Serve) -> Callable[[Visit, KvstoreError], Awaitable[Answer]
         if visit.has_record or not (refusal.code in _TEMPORARY or refusal.code in _LASTING or _refuses_key(refusal)):
             raise refusal
         assert visit.route is not None
-        topology, parameters = visit.service.view.topology, visit.route.parameters
+        topology = visit.service.view.topology
+        parameters = visit.route.parameters
         # A replay cannot show that more replicas than a majority have the write.
         lacks_replicas = refusal.code == "quorum-unavailable" and visit.choice.writes_needed > topology.majority
         query = [part for part in visit.query.split("&") if part and part.partition("=")[0] not in _DELIVERY_OPTIONS]
@@ -79,7 +80,8 @@ async def read_record(visit: Visit, register: bytes) -> Found:
     """Read an idempotency record from a quorum. Raises NoRecord or Unreadable."""
     if not visit.service.budget.try_reserve(visit, register):
         raise Unreadable
-    majority, timeout_s = visit.service.view.topology.majority, visit.choice.timeout_s * LOOKUP_SHARE
+    majority = visit.service.view.topology.majority
+    timeout_s = visit.choice.timeout_s * LOOKUP_SHARE
     found = await outcome_of(visit.service.backend.begin_read, ReadRequest(register, Level.STRONG, majority, timeout_s))
     if not isinstance(found, Found):
         raise Unreadable

@@ -22,14 +22,16 @@ NAME: Final = "convergence"
 def check(history: History) -> Judgement:
     """Judges every key that was inspected."""
     answered = History(operation for operation in history if operation.outcome is Outcome.OK)
-    inspected, writes = answered.by_key(Kind.INSPECT), history.by_key(*WRITES)
+    inspected = answered.by_key(Kind.INSPECT)
+    writes = history.by_key(*WRITES)
     findings: list[Finding] = []
     undecided: list[str] = []
     for key, operations in inspected.items():
         replicas = {str(op.more.get("node", op.process)): op for op in operations}
         if len(replicas) < 2:
             undecided.append(key)
-        winner, written = next(iter(replicas.values())), writes.get(key, ())
+        winner = next(iter(replicas.values()))
+        written = writes.get(key, ())
         findings += _differing(key, replicas) or [
             *_never_written(key, winner, written),
             *_newer_lost(key, winner, written),

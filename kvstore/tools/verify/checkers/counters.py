@@ -57,7 +57,8 @@ def _out_of_bounds(key: str, increments: Sequence[Operation], reads: Sequence[Op
     tried_up = _sums((op.invoked, max(op.argument, 0)) for op in increments)
     tried_down = _sums((op.invoked, min(op.argument, 0)) for op in increments)
     for read in reads:
-        ended, seen = read.completed or 0, _seen(read)
+        ended = read.completed or 0
+        seen = _seen(read)
         own = read.argument if read.kind == Kind.INCREMENT else 0
         low = done_up(read.invoked) + tried_down(ended) + max(own, 0)
         high = tried_up(ended) + done_down(read.invoked) + min(own, 0)

@@ -84,7 +84,8 @@ def _grants(operations: Sequence[Operation], margin_s: float) -> list[_Grant]:
             held.end = max(held.end, op.start + _seconds(ttl) - margin_s)
             held.shown = [held.acquire, op]
         elif op.outcome is Outcome.CONFLICT and op.end is not None and op.end < held.end:
-            held.lost, held.end = op, op.end
+            held.lost = op
+            held.end = op.end
     return sorted([*grants.values(), *twice], key=lambda grant: grant.acquire.invoked)
 
 
@@ -141,6 +142,7 @@ def _fence_order(name: str, grants: Sequence[_Grant]) -> Iterable[Finding]:
 def _late_writes(lock: str, key: str, writes: Sequence[Operation]) -> Iterable[Finding]:
     for write, highest in beside_highest([write for write in writes if write.outcome is Outcome.OK], _fence):
         if highest is not None and _fence(write) < _fence(highest):
-            late, first = _fence(write), _fence(highest)
+            late = _fence(write)
+            first = _fence(highest)
             what = f"Key {key!r} took a write under fence {late} of lock {lock!r} after it had taken one under {first}."
             yield Finding(FENCE, key, what, (highest, write), details={"fence": late, "before": first})

@@ -88,7 +88,9 @@ def search_all(
     """Those without an order, with the completion that nothing explains; and what is undecided within the budget."""
     stuck: dict[str, int] = {}
     undecided: dict[str, Search | None] = dict.fromkeys(keys)
-    left, steps, most = budget.steps, FIRST_ROUND, budget.steps_per_key
+    left = budget.steps
+    steps = FIRST_ROUND
+    most = budget.steps_per_key
     while undecided:
         for key, known in list(undecided.items()):
             if left <= 0 or budget.is_over():
@@ -108,7 +110,8 @@ def search_all(
             del undecided[key]
             if stuck_at is not None:
                 stuck[key] = stuck_at
-                left, most = min(left, ALL_WHEN_SURE), min(most, STEPS_WHEN_SURE)
+                left = min(left, ALL_WHEN_SURE)
+                most = min(most, STEPS_WHEN_SURE)
             progress(len(keys) - len(undecided), len(keys))
         if steps >= most:
             break
@@ -160,7 +163,8 @@ def stretches(steps: Sequence[Step]) -> Iterator[tuple[int, Search]]:
         optional: defaultdict[State | None, list[Step]] = defaultdict(list)
         begun = 0
         for start in range(0, len(ends), size // 2):
-            first, last = ends[start], ends[min(start + size, len(ends)) - 1]
+            first = ends[start]
+            last = ends[min(start + size, len(ends)) - 1]
             while begun < len(steps) and steps[begun].invoked <= last:
                 step = steps[begun]
                 (near if step.completed is not None else optional[step.target]).append(step)

@@ -49,7 +49,8 @@ def _findings(operations: Sequence[Operation], may_be_deleted: bool) -> Iterable
             continue
         if op.kind in WRITES:
             if at >= wrote_at:
-                wrote, wrote_at = op, at
+                wrote = op
+                wrote_at = at
             continue
         claims = op.more.get("claims", ())
         who = f"Process {op.process} read {op.version} of {op.key!r}"
@@ -59,7 +60,8 @@ def _findings(operations: Sequence[Operation], may_be_deleted: bool) -> Iterable
             what = f"{who} after it had written {wrote.version} itself, which is newer."
             yield Finding(NAME, op.key, what, (wrote, op))
         if at != DELETED and at >= seen_at:
-            seen, seen_at = op, at
+            seen = op
+            seen_at = at
 
 
 def _order(operation: Operation, may_be_deleted: bool) -> int | None:

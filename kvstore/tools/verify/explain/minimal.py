@@ -77,7 +77,8 @@ def explain_register(operations: Sequence[Operation], initial: Any, stuck_at: in
         if latest is not None:
             fewer = _fewest(latest, trials, any_beginning=True)
             if not shown or len(fewer) < len(shown):
-                shown, any_beginning = fewer, True
+                shown = fewer
+                any_beginning = True
     shown = shown or up_to
     return _finding(operations, shown, trials, any_beginning)
 
@@ -131,17 +132,20 @@ def _latest_beginning(operations: Sequence[Operation], trials: _Trials) -> list[
     def have_none(number: int) -> bool:
         return trials.have_none(since(operations, moments[number]), any_beginning=True)
 
-    few, many = 0, min(4, len(moments)) - 1
+    few = 0
+    many = min(4, len(moments)) - 1
     while not have_none(many):
         if many == len(moments) - 1 or trials.is_cut_short:
             return None
-        few, many = many + 1, min(2 * many + 1, len(moments) - 1)
+        few = many + 1
+        many = min(2 * many + 1, len(moments) - 1)
     return since(operations, moments[bisect_left(range(many), True, few, key=have_none)])
 
 
 def _fewest(operations: Sequence[Operation], trials: _Trials, any_beginning: bool) -> list[Operation]:
     """Leaves out what can go, the latest first: in larger parts, then one by one, until nothing more can."""
-    left, part = operations, max(len(operations) // 2, 1)
+    left = operations
+    part = max(len(operations) // 2, 1)
     while True:
         translation = Translation(left, trials.initial, any_beginning=any_beginning)
         left = useful = translation.operations
@@ -170,7 +174,8 @@ def _finding(
     stranger = _stranger(operations, shown)
     if stranger is not None:
         what = f"{told(stranger)}: nobody had written that."
-        as_told, any_beginning = (stranger,), False
+        as_told = (stranger,)
+        any_beginning = False
     elif len(as_told) == 1:
         what = f"{told(as_told[0])}: that can't be, by itself."
     else:

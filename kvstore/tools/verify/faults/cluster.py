@@ -33,7 +33,9 @@ from kvstore.tools.local.cluster import (
 from kvstore.tools.local.node_process import NodePlan, dying_with
 from kvstore.tools.verify.faults.links import Links, Post
 
-DISK_BYTES_MIN, DISK_BYTES_A_STEP, DISK_BYTES_MAX = 48 << 20, 2 << 10, 512 << 20
+DISK_BYTES_MIN = 48 << 20
+DISK_BYTES_A_STEP = 2 << 10
+DISK_BYTES_MAX = 512 << 20
 READY = b"mounted\n"
 TOOLS = ("unshare", "nsenter", "setpriv", "mount", "sh")
 
@@ -134,7 +136,8 @@ class FaultyCluster(LocalCluster):
         """The guests that are members."""
         self.epoch = 0
         """The highest that a change of members has seen."""
-        self._folder, self.small_disk = folder, small_disk
+        self._folder = folder
+        self.small_disk = small_disk
         posts = {
             name: Post(
                 Address(HOST, layout.peer_port(index)), Address(HOST, layout.base_port + PROXIED_PORT_OFFSET + index)
@@ -224,7 +227,8 @@ class FaultyCluster(LocalCluster):
 
     async def operate(self, name: str, path: str, body: Mapping[str, str] | None = None) -> Any:
         """What that node answers below /v1/cluster: to a GET, or to a POST of the body. Raises KvstoreError."""
-        path, url = CLUSTER + path, self.urls[name]
+        path = CLUSTER + path
+        url = self.urls[name]
         if body is None:
             return await self._http.look(path, only=url, timeout_s=2 * LOOK_TIMEOUT_S)
         headers = {"Content-Type": "application/json"}

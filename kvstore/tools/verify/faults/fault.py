@@ -40,7 +40,8 @@ class Fault(ABC):
 
     def __init__(self, cluster: FaultyCluster, dice: random.Random, for_s: float) -> None:
         """for_s: how long it acts, if that is long enough to be felt."""
-        self._cluster, self._dice = cluster, dice
+        self._cluster = cluster
+        self._dice = dice
         self.for_s = round(min(max(self.minimum_s, for_s), self.longest_s), 1)
         self.victims: tuple[str, ...] = ()
         """Nodes whose clients must notice."""
@@ -81,7 +82,8 @@ class Fault(ABC):
         return self._only(self._dice.choice(self._cluster.names))
 
     def _only(self, name: str) -> str:
-        self._victim, self.victims = name, (name,)
+        self._victim = name
+        self.victims = (name,)
         return name
 
     async def _away(self, pairs: Iterable[tuple[str, str]]) -> str | None:

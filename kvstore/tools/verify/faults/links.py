@@ -197,7 +197,10 @@ class _Direction:
     """The frames of one direction of one connection, from where they come in to where they leave."""
 
     def __init__(self, links: Links, pair: Pair, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self._links, self._pair, self._reader, self._writer = links, pair, reader, writer
+        self._links = links
+        self._pair = pair
+        self._reader = reader
+        self._writer = writer
         self._queue: asyncio.PriorityQueue[tuple[float, int, bytes]] = asyncio.PriorityQueue(QUEUED_MAX)
         """(when it leaves, its number, the frame)."""
         self._count = 0
@@ -222,7 +225,9 @@ class _Direction:
 
     async def _receive(self, frame: bytes, is_request: bool) -> None:
         """Decides when the frame leaves, and how often."""
-        weather, seen, chance = self._links.weather(self._pair), self._links.seen, self._links.dice.random
+        weather = self._links.weather(self._pair)
+        seen = self._links.seen
+        chance = self._links.dice.random
         due_s = self._now_s()
         if weather.delay_s or weather.jitter_s:
             due_s += weather.delay_s + chance() * weather.jitter_s

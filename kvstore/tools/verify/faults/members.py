@@ -45,7 +45,9 @@ class _Change(Fault):
 
     async def _change(self, step: str, body: Mapping[str, str], joined: set[str]) -> str:
         """Until just these guests are members; what was seen of it. Raises ClusterFailed."""
-        cluster, end_s, why = self._cluster, time.monotonic() + CHANGED_WITHIN_S, "no node answered"
+        cluster = self._cluster
+        end_s = time.monotonic() + CHANGED_WITHIN_S
+        why = "no node answered"
         if joined == cluster.joined:
             return "nothing had to change"
         for asked in itertools.cycle(self._dice.sample(cluster.names, len(cluster.names))):

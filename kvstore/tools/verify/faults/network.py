@@ -115,7 +115,9 @@ class _Disturbed(Fault):
 class Slow(_Disturbed):
     """Every frame is late, each by another time."""
 
-    name, counted, shows = "slow", "delayed", "frames came late"
+    name = "slow"
+    counted = "delayed"
+    shows = "frames came late"
 
     def draw(self) -> str:
         delay_ms = self._dice.choice((20, 50, 100))
@@ -126,7 +128,9 @@ class Slow(_Disturbed):
 class Lossy(_Disturbed):
     """Frames wait for lost packets to be sent again, and connections break."""
 
-    name, counted, shows = "lossy", "stalled", "frames waited for a lost packet"
+    name = "lossy"
+    counted = "stalled"
+    shows = "frames waited for a lost packet"
     effect = "all links lossy: 2 % of frames wait 0.3 s, 0.2 % break the connection"
     weather = {"stalls": 0.02, "stall_s": 0.3, "breaks": 0.002}  # noqa: RUF012 - never changed
 
@@ -134,7 +138,9 @@ class Lossy(_Disturbed):
 class Duplicate(_Disturbed):
     """Frames come twice."""
 
-    name, counted, shows = "duplicate", "doubled", "frames came twice"
+    name = "duplicate"
+    counted = "doubled"
+    shows = "frames came twice"
     effect = "20 % of frames come twice"
     weather = {"doubles": 0.2}  # noqa: RUF012
 
@@ -142,6 +148,8 @@ class Duplicate(_Disturbed):
 class Reorder(_Disturbed):
     """Frames overtake one another."""
 
-    name, counted, shows = "reorder", "reordered", "frames were overtaken"
+    name = "reorder"
+    counted = "reordered"
+    shows = "frames were overtaken"
     effect = "20 % of frames are overtaken by later ones"
     weather = {"reorders": 0.2}  # noqa: RUF012

@@ -18,7 +18,9 @@ FILE_BYTES_MAX = 16 << 10
 """Below what a database and its log have from the start: the next write fails."""
 JUMPS_MS = (2_000, -2_000, 4_000, 30_000, -30_000, 3_600_000, -3_600_000)
 """Within the allowed offset (5 s by default), where the node goes on, and far beyond it, where it must not."""
-DRIFT_MS_MAX, DRIFT_STEP_MS, DRIFT_STEP_S = 4_000, 50, 0.1
+DRIFT_MS_MAX = 4_000
+DRIFT_STEP_MS = 50
+DRIFT_STEP_S = 0.1
 """Half a second a second: a hundred thousand times what quartz does."""
 OFF_S = 0.3
 """Heartbeats tell offsets more finely than that."""

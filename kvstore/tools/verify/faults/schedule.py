@@ -51,7 +51,8 @@ WELL_WITHIN_S = 60.0
 LOOK_EVERY_S = 0.25
 MORE_LOOKS = 12
 """After its time, for a fault that was not seen yet: some are slow to show."""
-SLOW_S, SLOW_TIMES = 0.2, 5
+SLOW_S = 0.2
+SLOW_TIMES = 5
 """A call is slowed that takes longer than this, and than so many times what is usual."""
 
 
@@ -59,7 +60,9 @@ class Schedule:
     """The faults of one run."""
 
     def __init__(self, cluster: FaultyCluster, kinds: Collection[str], time_s: float, seed: int) -> None:
-        self._cluster, self._kinds, self.time_s = cluster, kinds, time_s
+        self._cluster = cluster
+        self._kinds = kinds
+        self.time_s = time_s
         self._lanes = [self._draw(lane, seed) for lane in (HURTS, WORSENS, CHANGES)]
         self.faults = [fault for lane in self._lanes for fault in lane]
         self.acting_now: list[Fault] = []
@@ -136,7 +139,8 @@ class Schedule:
         self.acting_now.append(fault)
         try:
             await fault.begin()
-            end_s, looks_left = time.monotonic() + fault.for_s, MORE_LOOKS
+            end_s = time.monotonic() + fault.for_s
+            looks_left = MORE_LOOKS
             while time.monotonic() < end_s or (fault.seen is None and looks_left > 0):
                 looks_left -= time.monotonic() >= end_s
                 fault.seen = await fault.look() or fault.seen

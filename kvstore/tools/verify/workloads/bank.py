@@ -15,7 +15,9 @@ ACCOUNTS = "abcde"
 AMOUNT_MAX = 60
 BALANCE_MIN = -100
 """Accounts begin without a value, which is 0, and have so much credit."""
-AUDITS, BY_COMPARE, WITH_KEY = 0.1, 0.4, 0.5
+AUDITS = 0.1
+BY_COMPARE = 0.4
+WITH_KEY = 0.5
 """Shares: of steps; of transfers; of transfers that have an idempotency key, and are sent again while unknown."""
 
 
@@ -29,11 +31,14 @@ class Bank(Rotating):
 
     async def step(self, worker: Worker) -> None:
         """A transfer or an audit."""
-        bank, dice = self.next_key(), worker.dice
+        bank = self.next_key()
+        dice = worker.dice
         if dice.random() < AUDITS:
             await self.look(worker, bank)
             return
-        name, (source, target), amount = worker.new_value(), dice.sample(ACCOUNTS, 2), dice.randint(1, AMOUNT_MAX)
+        name = worker.new_value()
+        (source, target) = dice.sample(ACCOUNTS, 2)
+        amount = dice.randint(1, AMOUNT_MAX)
         request = partial(_transfer, worker, name, f"{bank}/{source}", f"{bank}/{target}", amount)
         asked: dict[str, Any] = {"value": name, "from": source, "to": target, "amount": amount}
         await worker.call(Kind.TRANSFER, bank, request, **asked)
@@ -53,7 +58,8 @@ async def _transfer(worker: Worker, name: str, source: str, target: str, amount:
 
 async def _by_compare(worker: Worker, changes: Mapping[str, int]) -> tuple[Sequence[Step], Sequence[Compare]] | None:
     """Puts over what is read now; None where that can't be read, or does not cover it."""
-    puts, compare = [], []
+    puts = []
+    compare = []
     for key, by in changes.items():
         try:
             found = await worker.client.get(key, consistency="strong")

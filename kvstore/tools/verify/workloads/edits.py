@@ -26,15 +26,18 @@ LOOKS = 0.1
 BY_MAX = 5
 SUM_MAX = 450
 """Reached shortly before the next counter's turn."""
-BURSTS, BURST_CALLS = 0.1, 4
+BURSTS = 0.1
+BURST_CALLS = 4
 """The share of steps that make several increments at once, which the client sends in a shared request."""
-WITH_ID, WITH_ID_S = 0.5, 10.0
+WITH_ID = 0.5
+WITH_ID_S = 10.0
 """The share of single-key requests whose key is a request id, and for how long those are repeated. A busy key keeps a
 request in its log for twice as long."""
 CLOCK_TIMEOUT_S = 0.5
 AGAIN = 0.5
 """The share of steps that repeat an earlier request."""
-REMEMBERED, REMEMBERED_S = 20, 300.0
+REMEMBERED = 20
+REMEMBERED_S = 300.0
 """A worker's last requests come again, for half of the time that nodes promise."""
 
 
@@ -45,7 +48,8 @@ class Increments(Rotating):
 
     async def step(self, worker: Worker) -> None:
         """Counts, or looks where the counter stands."""
-        key, chance = self.next_key(), worker.dice.random()
+        key = self.next_key()
+        chance = worker.dice.random()
         if chance < LOOKS:
             await self.look(worker, key)
         elif chance < LOOKS + BURSTS:
@@ -81,14 +85,16 @@ class Repeats(Rotating):
 
     async def step(self, worker: Worker) -> None:
         """A new request, or one of before."""
-        now_s, dice = asyncio.get_running_loop().time(), worker.dice
+        now_s = asyncio.get_running_loop().time()
+        dice = worker.dice
         before = worker.memory.get("sent", [])[-REMEMBERED:]
         sent = worker.memory["sent"] = [one for one in before if now_s < one[0]]
         if sent and dice.random() < AGAIN:
             _, request = dice.choice(sent)
             await self._try(worker, request, dice.choice(list(self._members.clients)))
             return
-        key, name = self.next_key(), worker.new_value()
+        key = self.next_key()
+        name = worker.new_value()
         other = f"{key}/other"
         adding: list[Callable[..., Awaitable[Any]]] = [
             partial(AsyncClient.append, key=key, value=f"{name} "),

@@ -242,7 +242,8 @@ class Sets(Workload):
         if worker.dice.random() < SET_READS:
             await self._read(worker, "strong")
             return
-        level, element = worker.dice.choice(LEVELS), worker.new_value()
+        level = worker.dice.choice(LEVELS)
+        element = worker.new_value()
         name = self._set(level)
         request = partial(worker.client.put, f"{name}/{element}", element, **worker.writing(level))
         await worker.call(Kind.ADD, name, request, version_of, value=element, level=level)

@@ -18,7 +18,8 @@ LOCKS = 2
 LEASE_S = 2.0
 WAIT_S = 1.0
 """For the lock, at most; who waits longer has nothing to do meanwhile."""
-SLEEPS, SLEEP_S = 0.05, 1.6 * LEASE_S
+SLEEPS = 0.05
+SLEEP_S = 1.6 * LEASE_S
 """How often a holder is like one that is paused for longer than its lease, and writes once it is awake."""
 RENEWS = 0.3
 
@@ -30,7 +31,8 @@ class Locks(Workload):
 
     async def step(self, worker: Worker) -> None:
         """Takes a lock, writes under it, gives it back."""
-        number, owner = worker.dice.randrange(LOCKS), f"p{worker.process}"
+        number = worker.dice.randrange(LOCKS)
+        owner = f"p{worker.process}"
         lock = f"{self._prefix}lock-{number}"
         request = partial(
             worker.store.acquire, lock, owner=owner, ttl_s=LEASE_S, wait_s=WAIT_S, permits=1, timeout_s=None
@@ -54,7 +56,8 @@ class Locks(Workload):
         await worker.call(Kind.RELEASE, lock, request, fence=lease.fence)
 
     async def _write(self, worker: Worker, lock: str, guarded: str, lease: Lease) -> None:
-        value, fence = worker.new_value(), Fence(lock, lease.fence)
+        value = worker.new_value()
+        fence = Fence(lock, lease.fence)
         request = partial(worker.client.put, guarded, value, fence=fence, consistency="strong")
         await worker.call(Kind.FENCED_PUT, guarded, request, version_of, value=value, lock=lock, fence=lease.fence)
 
@@ -76,7 +79,8 @@ class Votes(Workload):
         if self._proposals and worker.dice.random() < READS:
             await self._look(worker, worker.dice.randrange(self._count))
             return
-        name, candidate = self._vote(self._proposals // CANDIDATES), f"c{self._proposals}"
+        name = self._vote(self._proposals // CANDIDATES)
+        candidate = f"c{self._proposals}"
         self._proposals += 1
         await worker.call(
             Kind.VOTE,

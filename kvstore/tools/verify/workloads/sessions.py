@@ -27,13 +27,17 @@ class Sessions(Workload):
 
     async def step(self, worker: Worker) -> None:
         """One call."""
-        key, level = f"{self._prefix}session-{worker.dice.randrange(KEYS_AT_ONCE)}", worker.dice.choice(WEAK_LEVELS)
-        asked, nodes = worker.dice.choice(list(self._members.clients)), self._members.nodes
+        key = f"{self._prefix}session-{worker.dice.randrange(KEYS_AT_ONCE)}"
+        level = worker.dice.choice(WEAK_LEVELS)
+        asked = worker.dice.choice(list(self._members.clients))
+        nodes = self._members.nodes
         fields: dict[str, Any]
         if worker.dice.random() < WRITES:
-            kind, fields = Kind.WEAK_PUT, {"value": worker.new_value()}
+            kind = Kind.WEAK_PUT
+            fields = {"value": worker.new_value()}
         else:
-            kind, fields = Kind.WEAK_READ, {"claims": [MONOTONIC_READS, READ_YOUR_WRITES]}
+            kind = Kind.WEAK_READ
+            fields = {"claims": [MONOTONIC_READS, READ_YOUR_WRITES]}
         ask = partial(_by_client, self._members.clients[asked]) if nodes is None else partial(_by_header, nodes, asked)
         request = partial(ask, worker, key, fields.get("value"), level)
         await worker.call(kind, key, request, dict, level=level, asked=asked, **fields)

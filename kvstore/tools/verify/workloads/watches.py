@@ -25,7 +25,8 @@ from kvstore.tools.verify.workloads.keys import Registers, seen
 from kvstore.tools.verify.workloads.worker import Worker
 from kvstore.values import Compare, Put, Value
 
-IN_TRANSACTION, REFUSED = 0.3, 0.5
+IN_TRANSACTION = 0.3
+REFUSED = 0.5
 """Shares: of steps; of those."""
 TOLD_WITHIN_S = 30.0
 """Once nobody writes any more."""
@@ -51,7 +52,8 @@ class Watches(Registers):
     async def step(self, worker: Worker) -> None:
         """One write."""
         if worker.dice.random() < IN_TRANSACTION:
-            key, value = self._next_key(worker), worker.new_value()
+            key = self._next_key(worker)
+            value = worker.new_value()
             await worker.call(Kind.PUT, key, partial(_transact, worker, key, value), value=value)
         else:
             await super().step(worker)
@@ -102,7 +104,8 @@ async def _watch(worker: Worker, prefix: str) -> None:
 async def _listen(worker: Worker, nodes: Nodes, prefix: str) -> None:
     target = f"{WATCH}?prefix={prefix}&values=true"
     while True:
-        watcher, endpoint = worker.twin().process, worker.dice.choice(worker.endpoints)
+        watcher = worker.twin().process
+        endpoint = worker.dice.choice(worker.endpoints)
         with suppress(KvstoreError, aiohttp.ClientError, OSError, ValueError, KeyError):  # a reset has no key
             async with nodes.stream(endpoint, target, {"Accept": EVENT_STREAM}, SILENCE_S) as response:
                 async for line in response.content:

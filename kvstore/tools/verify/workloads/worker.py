@@ -97,8 +97,11 @@ class Worker:
         weak_copies: on so many disks is what is written at a level other than strong, and must not be lost. None
         leaves that to the store. idempotent: whether strong writes get idempotency keys, as they do by default.
         """
-        self._journal, self._workload = journal, workload
-        self.node, self.dice, self._weak_copies = node, dice, weak_copies
+        self._journal = journal
+        self._workload = workload
+        self.node = node
+        self.dice = dice
+        self._weak_copies = weak_copies
         self.process = next(journal.numbers)
         self.store = store_at(endpoints, credentials, timeout_s=timeout_s, idempotent=idempotent)
         self.client = AsyncClient(self.store)
@@ -136,11 +139,14 @@ class Worker:
         **fields: Any,
     ) -> Told[Result]:
         """Makes the request and records it: `fields` with its invocation, `tell(result)` with its success."""
-        journal, process = self._journal, self.process
+        journal = self._journal
+        process = self.process
         where = {"workload": self._workload, **({} if self.node is None else {"node": self.node})}
         start_s = time.monotonic()
         call = journal.recorder.begin(process, kind, key, **{**where, **fields})
-        outcome, told, result = Outcome.UNKNOWN, {}, None
+        outcome = Outcome.UNKNOWN
+        told = {}
+        result = None
         try:
             result = await request()
             outcome, told = Outcome.OK, tell(result)
@@ -200,7 +206,8 @@ class Workload(ABC):
 
     def __init__(self, prefix: str, members: Members) -> None:
         """prefix: of all names that it touches."""
-        self._prefix, self._members = prefix, members
+        self._prefix = prefix
+        self._members = members
 
     @abstractmethod
     async def step(self, worker: Worker) -> None:

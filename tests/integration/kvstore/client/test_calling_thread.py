@@ -48,7 +48,8 @@ def test_a_lone_call_does_not_need_the_event_loop(serve, patient):
     node = CurrentNode(VALUE, VALUE, problem(404, "not-found"), WRITTEN)
     with kvstore.connect(serve(node)) as client:
         client.get("k")
-        may_go_on, gave_up = threading.Event(), []
+        may_go_on = threading.Event()
+        gave_up = []
         background_loop._serving.loop.call_soon_threadsafe(lambda: gave_up.append(not may_go_on.wait(20)))
         try:
             assert client.get("k").text == "v"
@@ -91,7 +92,8 @@ def test_a_write_whose_response_is_lost_is_retried_only_with_its_request_id(serv
 
 
 def test_a_read_goes_to_the_next_node_when_the_first_is_silent(serve):
-    first, second = CurrentNode(VALUE, KeepsSilent()), CurrentNode(Says(200, b"other", VALUE.headers))
+    first = CurrentNode(VALUE, KeepsSilent())
+    second = CurrentNode(Says(200, b"other", VALUE.headers))
     with kvstore.connect(serve(first, second), routing=False, timeout=30) as client:
         client.get("k")
         assert client.get("k").text == "other"

@@ -50,7 +50,8 @@ PASSING = [UNAVAILABLE, problem(429, "overloaded"), problem(507, "disk-full"), S
 @pytest.mark.parametrize("write", WRITES)
 @pytest.mark.parametrize("deed", DEEDS_AFTER_SENDING, ids=name_of)
 async def test_a_write_without_a_key_that_may_be_applied_is_never_sent_again(write: str, deed: Deed) -> None:
-    first, second = Node(deed), Node(WRITTEN)
+    first = Node(deed)
+    second = Node(WRITTEN)
     async with nodes(first, second) as urls, kvstore.connect(urls, timeout=SHORT_S, idempotent=False) as client:
         with pytest.raises(kvstore.OutcomeUnknown) as caught:
             await WRITES[write](client)
@@ -120,7 +121,8 @@ async def test_an_unknown_outcome_tells_the_version_that_the_write_has_if_it_is(
 async def test_a_write_that_a_node_refused_for_now_goes_to_the_next(write: str, deed: Deed) -> None:
     first = Node(deed)
     while not first.heard:  # the client passes over a node that a busy machine keeps from taking connections at once
-        first, second = Node(deed), Node(WRITTEN)
+        first = Node(deed)
+        second = Node(WRITTEN)
         async with nodes(first, second) as urls, kvstore.connect(urls) as client:
             began = time.monotonic()
             await WRITES[write](client)
@@ -192,7 +194,8 @@ async def test_who_is_told_to_come_back_too_late_is_told_so_at_once() -> None:
     "deed", [*PASSING, HangsUp(), Says(500), Says(502), problem(504, "timeout", "none")], ids=name_of
 )
 async def test_a_read_is_asked_anywhere(deed: Deed) -> None:
-    first, second = Node(deed), Node(VALUE)
+    first = Node(deed)
+    second = Node(VALUE)
     async with nodes(first, second) as urls, kvstore.connect(urls) as client:
         value = await client.get("k")
         assert value is not None
@@ -201,7 +204,8 @@ async def test_a_read_is_asked_anywhere(deed: Deed) -> None:
 
 async def test_a_read_does_not_wait_for_who_is_silent(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(attempts, "QUIET_S", 0.3)
-    silent, other = Node(KeepsSilent()), Node(VALUE)
+    silent = Node(KeepsSilent())
+    other = Node(VALUE)
     async with nodes(silent, other) as urls, kvstore.connect(urls) as client:
         assert await client.get("k") is not None
         told = [seconds_of(node.heard[0].query["timeout"]) for node in (silent, other)]
@@ -245,7 +249,8 @@ async def test_a_read_without_an_answer_says_so(deed: Deed, error: type[KvstoreE
     ids=name_of,
 )
 async def test_other_refusals_are_the_answer(told: Says, error: type[KvstoreError]) -> None:
-    first, second = Node(told), Node(WRITTEN)
+    first = Node(told)
+    second = Node(WRITTEN)
     async with nodes(first, second) as urls, kvstore.connect(urls, idempotent=False) as client:
         with pytest.raises(KvstoreError) as caught:
             await client.put("k", "v")
@@ -274,7 +279,8 @@ async def test_one_deadline_holds_for_all_tries_and_the_nodes_are_told_of_it() -
 async def test_a_vote_is_proposed_again_after_a_lost_answer() -> None:
     decided = Says(200, {"name": "v", "winner": "me", "candidate": "me", "value": [1], "decided_at": "now"})
     for deed in (HangsUp(), UNKNOWN, Says(500)):
-        first, second = Node(deed), Node(decided)
+        first = Node(deed)
+        second = Node(decided)
         async with nodes(first, second) as urls, kvstore.connect(urls) as client:
             decision = await client.vote("v", "me", [1])
             assert (decision.winner, decision.value, decision.is_new) == ("me", [1], False)

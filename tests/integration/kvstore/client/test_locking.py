@@ -108,7 +108,8 @@ async def test_it_is_renewed_every_third_of_its_lease_and_given_back(store: Lock
 
 
 async def test_a_lease_counts_from_when_it_was_asked_for(store: LockStore, client: AsyncClient) -> None:
-    store.waits_s, store.on_renew = 2, silent
+    store.waits_s = 2
+    store.on_renew = silent
     lock = client.lock("l", ttl=TTL_S)
     await lock.acquire()
     assert now() == 2
@@ -141,7 +142,8 @@ async def test_who_had_to_wait_renews_before_the_body_begins(store: LockStore, c
 
 
 async def test_who_waited_and_was_passed_over_meanwhile_never_begins(store: LockStore, client: AsyncClient) -> None:
-    store.waits_s, store.on_renew = 60, refused
+    store.waits_s = 60
+    store.on_renew = refused
     lock = client.lock("l", ttl=TTL_S)
     with pytest.raises(LockLost):
         async with lock:
@@ -153,7 +155,8 @@ async def test_who_waited_and_was_passed_over_meanwhile_never_begins(store: Lock
 async def test_a_waiter_confirms_its_grant_after_an_outage_or_releases_it_when_the_wait_ends(
     store: LockStore, client: AsyncClient
 ) -> None:
-    store.waits_s, store.on_renew = 60, unreachable
+    store.waits_s = 60
+    store.on_renew = unreachable
     with pytest.raises(Unavailable):
         await client.lock("l", ttl=TTL_S, wait=70).acquire()
     assert store.times("release") == [pytest.approx(70, abs=0.5)]
@@ -164,7 +167,8 @@ async def test_a_waiter_confirms_its_grant_after_an_outage_or_releases_it_when_t
 
 
 async def test_a_standby_whose_grants_expired_unused_waits_again(store: LockStore, client: AsyncClient) -> None:
-    store.waits_s, store.on_renew = 86_400, refused
+    store.waits_s = 86_400
+    store.on_renew = refused
     asyncio.get_running_loop().call_later(99.5 * 86_400, setattr, store, "on_renew", None)
     async with client.election("e", ttl=TTL_S):
         assert now() == 100 * 86_400

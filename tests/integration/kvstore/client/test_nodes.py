@@ -33,7 +33,8 @@ class ScriptedNode:
         self.is_paused = False
         self.requests: list[str] = []
         """The request lines that arrived."""
-        self.is_asked, self.is_looked_for = asyncio.Event(), asyncio.Event()
+        self.is_asked = asyncio.Event()
+        self.is_looked_for = asyncio.Event()
         self.url = ""
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

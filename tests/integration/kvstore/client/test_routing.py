@@ -42,7 +42,10 @@ class Member(Node):
 
     def __init__(self, name: str, names: tuple[str, ...], n: int, deed: Deed) -> None:
         super().__init__(self._answer)
-        self.name, self._names, self._n, self.deed = name, names, n, deed
+        self.name = name
+        self._names = names
+        self._n = n
+        self.deed = deed
 
     def _answer(self, heard: Heard) -> Deed:
         if heard.path == "/v1/cluster":
@@ -77,7 +80,9 @@ class Cluster:
     """Members, and a client of them that has learnt who they are."""
 
     def __init__(self, client: AsyncClient, members: Mapping[str, Member], n: int) -> None:
-        self.client, self.members, self._n = client, members, n
+        self.client = client
+        self.members = members
+        self._n = n
 
     def keys(self, replica: int, count: int = 9) -> dict[str, str]:
         """Keys, with the name of the node that is this far down their replica set: 0 is the primary."""
@@ -229,7 +234,8 @@ async def test_of_a_single_node_nothing_is_asked(listed: Callable[[str], Any]) -
 
 
 async def test_nodes_that_know_of_no_clusters_are_asked_as_before() -> None:
-    first, second = Node(WRITTEN), Node(WRITTEN)
+    first = Node(WRITTEN)
+    second = Node(WRITTEN)
     async with nodes(first, second) as urls, kvstore.connect(urls) as client:
         for number in range(3 * LEARN_AFTER):
             await client.put(f"{number}", "v")

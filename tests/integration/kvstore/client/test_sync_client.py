@@ -284,7 +284,8 @@ async def test_a_store_that_asks_each_node_once_still_does_so_after_pickling(ser
 
 
 def test_a_client_is_handed_to_a_process_that_does_not_fork(serve: Serve, tmp_path: Path) -> None:
-    urls, path = serve(Node(VALUE)), tmp_path / "app.db"
+    urls = serve(Node(VALUE))
+    path = tmp_path / "app.db"
     with kvstore.connect(urls) as client, kvstore.open(path) as file:
         assert client.get("k") is not None
         file.put("k", "v")
@@ -389,7 +390,8 @@ def test_it_has_the_methods_and_arguments_of_the_one_with_await(plain: type, awa
     names = {name for name in dir(awaited) if not name.startswith("_")} - below
     assert names <= set(dir(plain)) | {"owner", "candidate", "name"}
     for name in names - {"owner", "candidate", "name"}:
-        theirs, ours = getattr(awaited, name), getattr(plain, name)
+        theirs = getattr(awaited, name)
+        ours = getattr(plain, name)
         assert ours.__doc__
         if not isinstance(theirs, property):
             assert inspect.signature(ours).parameters == inspect.signature(theirs).parameters, name

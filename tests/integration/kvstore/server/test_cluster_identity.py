@@ -1,4 +1,5 @@
-"""A copied folder that is made one of a new cluster; the rest is seen in tests/e2e/cluster/test_cloned_data_directories.py."""
+"""A copied folder that is made one of a new cluster; the rest is seen in
+tests/e2e/cluster/test_cloned_data_directories.py."""
 
 from __future__ import annotations
 
@@ -39,7 +40,8 @@ IN_PLACE = told("n1=10.0.0.1:7101,n2=10.0.0.1:7102,n3=10.0.0.1:7103")
 
 async def copy(*, is_torn: bool = False, place: bytes = b"here") -> MemoryEngine:
     """n3's folder with one key, which was sent into recovery by copies of other moments."""
-    trees, peers = HashTrees(4, {}), PeerMemory(None)
+    trees = HashTrees(4, {})
+    peers = PeerMemory(None)
     peers.met(0, "folder of n1", 7, 1_000)
     leaf, total = trees.exchange(hash_of(b"key"), 0, digest(b"key", RECORD.ballot))
     facts = {TOPOLOGY: encode_topology(KNOWN), PEERS: peers.pack(), RECOVERY: b"it is older", PLACE: place}

@@ -7,7 +7,8 @@ from kvstore.cluster.model.locks.state import RECENT_MAX, LockState, Wish, acqui
 
 def granted(count: int) -> tuple[LockState, list[int]]:
     """A lock after so many grants and releases, and their fences."""
-    state, fences = LockState(), []
+    state = LockState()
+    fences = []
     for number in range(count):
         token = b"%d" % number
         taken = acquired(state, Wish("owner", token, 1_000), (), 10 * number + 10)

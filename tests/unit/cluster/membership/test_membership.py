@@ -197,7 +197,8 @@ def test_a_folder_that_knows_its_topology_acts_under_it_at_once() -> None:
 
 
 def _beating(interval_s: float, count: int = 100) -> tuple[FailureDetector, float]:
-    detector, now_s = FailureDetector(), 0.0
+    detector = FailureDetector()
+    now_s = 0.0
     for _ in range(count):
         now_s += interval_s
         detector.heard(1, now_s)
@@ -254,7 +255,8 @@ def test_a_vote_stands_as_counting_every_possible_end_says() -> None:
             quorum = Quorum(needed, asked)
             for heard in range(asked):
                 verdict = quorum.add(answers[heard])
-                so_far, rest = sum(answers[: heard + 1]), asked - heard - 1
+                so_far = sum(answers[: heard + 1])
+                rest = asked - heard - 1
                 ends = {so_far + more >= needed for more in range(rest + 1)}
                 if ends == {True}:
                     assert verdict is Verdict.ACHIEVED

@@ -131,7 +131,8 @@ def test_a_peer_that_stepped_is_seen_at_once() -> None:
 
 def test_a_clock_is_bent_by_its_file_while_it_runs(tmp_path: Path) -> None:
     """Missing, empty: straight. Anything but a number: as it was before. The monotonic clock is never bent."""
-    file, straight = tmp_path / "offset", HandClock()
+    file = tmp_path / "offset"
+    straight = HandClock()
     bent = BentClock(file, straight)
 
     def offset_ms() -> int:
@@ -154,7 +155,8 @@ def test_a_clock_is_bent_by_its_file_while_it_runs(tmp_path: Path) -> None:
 
 def test_a_bent_clock_reads_its_file_now_and_then_only(tmp_path: Path) -> None:
     """Wall time is asked for with every request; a file system is not."""
-    file, straight = tmp_path / "offset", HandClock()
+    file = tmp_path / "offset"
+    straight = HandClock()
     file.write_text("1000")
     bent = BentClock(file, straight)
     assert bent.wall_ms() == straight.wall_ms() + 1000

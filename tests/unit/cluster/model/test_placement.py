@@ -59,7 +59,8 @@ def test_unless_somebody_joins_no_allowed_set_would_move_less(sets, zones, repli
 @briefly
 @given(ZONES, ZONES, REPLICAS)
 def test_a_join_moves_replicas_only_to_those_who_join(zones, more, replicas):
-    before, joining = founded(zones, replicas), more.keys() - zones.keys()
+    before = founded(zones, replicas)
+    joining = more.keys() - zones.keys()
 
     assert gained(before, rearranged(before, more | zones, replicas, joining=joining)).keys() <= joining
 
@@ -74,7 +75,8 @@ def test_balance_leaves_the_nodes_of_a_zone_one_replica_apart_at_most(zones, rep
 
 @pytest.mark.parametrize(("count", "zones", "share"), [(4, 1, 48), (5, 1, 38), (4, 3, 32), (7, 3, 21), (4, 4, 48)])
 def test_who_joins_gets_the_share_that_its_zone_allows_rounded_down(count, zones, share):
-    before, name = founded(nodes(count - 1, zones), partitions=64), f"n{count - 1}"
+    before = founded(nodes(count - 1, zones), partitions=64)
+    name = f"n{count - 1}"
 
     assert {name: share} == gained(before, rearranged(before, nodes(count, zones), 3, joining=[name]))
 
@@ -86,6 +88,7 @@ def test_replicas_and_primaries_stay_even_as_a_cluster_grows_and_shrinks(counts)
         zones = nodes(count)
         sets = rearranged(sets, zones, 3, joining=zones.keys() - chain(*sets))
 
-        held, firsts = Counter(chain(*sets)), Counter(names[0] for names in sets)
+        held = Counter(chain(*sets))
+        firsts = Counter(names[0] for names in sets)
         assert max(held.values()) < held.total() / count + 1
         assert max(firsts.values()) < 64 / count + 2

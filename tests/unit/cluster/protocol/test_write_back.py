@@ -14,7 +14,8 @@ from kvstore.storage.record import Record, ReplicaState
 @pytest.mark.parametrize("weak", [True, False])
 def test_a_weak_record_is_written_back_only_where_no_strong_proposer_is_at_work(weak: bool) -> None:
     """Taken past the promise of a strong write under way, it would leave that write unknown."""
-    old, new = Record(1, 1, False, b"old"), Record(9, 9, weak, b"new")
+    old = Record(1, 1, False, b"old")
+    new = Record(9, 9, weak, b"new")
     steps = StrongRead(b"k", majority=2, needed=2, first=(0, 1)).run()
     next(steps)
     steps.send([(0, Held(new, False)), (1, Held(old, True))])

@@ -76,9 +76,11 @@ def test_the_living_do_not_leave_the_dead_alone() -> None:
 
 
 def test_a_loss_names_each_partition_and_what_is_left_is_spread_again() -> None:
-    topology, left = cluster(5), {3, 4}
+    topology = cluster(5)
+    left = {3, 4}
     forced = epochs.forced(topology, left, left, sorted(left), by=3)
-    loss, copies = loss_of(topology, forced, left), [len(left.intersection(slots)) for slots in topology.homes]
+    loss = loss_of(topology, forced, left)
+    copies = [len(left.intersection(slots)) for slots in topology.homes]
     assert loss.forgotten == ("n0", "n1", "n2")
     assert loss.partitions_lost == tuple(partition for partition, count in enumerate(copies) if count == 0)
     assert loss.partitions_behind == tuple(partition for partition, count in enumerate(copies) if count == 1)

@@ -16,7 +16,8 @@ from kvstore.cluster.repair.anti_entropy.differences import (
 from kvstore.cluster.replica.hash_trees import LEAVES
 from kvstore.storage.engine import Row
 
-FLOOR, NOW_MS = 100, 1_000
+FLOOR = 100
+NOW_MS = 1_000
 
 
 def row(key: bytes, ballot: int, *, tombstone: bool = False, expires_at_ms: int = 0) -> Row:
@@ -24,13 +25,17 @@ def row(key: bytes, ballot: int, *, tombstone: bool = False, expires_at_ms: int 
 
 
 def compared(mine: list[Row], theirs: list[Row]) -> list[Difference]:
-    own, other = digests_of(mine), digests_of(theirs)
+    own = digests_of(mine)
+    other = digests_of(theirs)
     return differences(own, own.keys() - other.keys(), [row for number, row in other.items() if number not in own])
 
 
 def test_only_what_differs_is_found_and_the_higher_ballot_is_newer() -> None:
-    same, older, newer = row(b"same", 5), row(b"both", 5), row(b"both", 6)
-    only_here, only_there = row(b"here", 1), row(b"there", 1)
+    same = row(b"same", 5)
+    older = row(b"both", 5)
+    newer = row(b"both", 6)
+    only_here = row(b"here", 1)
+    only_there = row(b"there", 1)
     found = compared([same, newer, only_here], [only_there, older, same])
     assert found == [(b"both", newer, older), (b"here", only_here, None), (b"there", None, only_there)]
     assert [one.is_newer_here for one in found] == [True, True, False]

@@ -15,7 +15,8 @@ class HandClock:
     """A clock that is turned by hand."""
 
     def __init__(self, wall_ms: int = WALL_START_MS, seconds: float = 100.0) -> None:
-        self.wall, self.seconds = wall_ms, seconds
+        self.wall = wall_ms
+        self.seconds = seconds
 
     def wall_ms(self) -> int:
         return self.wall
@@ -40,7 +41,8 @@ class Disk:
 
     def commit(self, count: int | None = None) -> None:
         """Writes the first so many of the ceilings asked for; all of them unless told."""
-        asked, self._asked = self._asked[:count], self._asked[len(self._asked[:count]) :]
+        asked = self._asked[:count]
+        self._asked = self._asked[len(self._asked[:count]) :]
         for ceiling_ms, done in asked:
             self.ceiling_ms = ceiling_ms
             done()
@@ -67,7 +69,8 @@ def test_a_ballot_is_above_what_was_absorbed_and_asked_for() -> None:
 
 def test_nothing_leaves_before_its_ceiling_is_on_disk() -> None:
     """What waits is called in order once it is, and then no more."""
-    disk, called = Disk(), []
+    disk = Disk()
+    called = []
     ballots = BallotClock(HandClock(), SLOT, 0, disk.reserve)
     ballots.tick()
     assert not ballots.check_durable()
@@ -85,7 +88,9 @@ def test_nothing_leaves_before_its_ceiling_is_on_disk() -> None:
 
 def test_ballots_that_ran_ahead_of_the_new_ceiling_wait_for_the_next() -> None:
     """The disk was slow and the clock went on meanwhile: that commit does not cover it."""
-    disk, called, clock = Disk(), [], HandClock()
+    disk = Disk()
+    called = []
+    clock = HandClock()
     ballots = BallotClock(clock, SLOT, 0, disk.reserve)
     early = ballots.tick()
     ballots.when_durable(lambda: called.append(early))
@@ -100,7 +105,8 @@ def test_ballots_that_ran_ahead_of_the_new_ceiling_wait_for_the_next() -> None:
 
 def test_the_next_ceiling_is_asked_for_before_it_is_needed() -> None:
     """So that a node which gives out ballots steadily never waits for it."""
-    disk, clock = Disk(), HandClock()
+    disk = Disk()
+    clock = HandClock()
     ballots = BallotClock(clock, SLOT, 0, disk.reserve)
     ballots.tick()
     ballots.check_durable()
@@ -129,7 +135,9 @@ def test_after_the_seal_no_ballot_counts_as_durable() -> None:
 
     With the wall clock a second back, the next start gave out the same ballots again.
     """
-    disk, clock, called = Disk(), HandClock(), []
+    disk = Disk()
+    clock = HandClock()
+    called = []
     ballots = BallotClock(clock, SLOT, 0, disk.reserve)
     given = ballots.tick()
     ballots.check_durable()
@@ -159,7 +167,8 @@ def test_a_ceiling_that_arrives_after_the_seal_opens_nothing() -> None:
 
 def test_a_failing_callback_drops_no_other() -> None:
     """Who waited behind it was never called, and its conversation hung until the deadline."""
-    disk, called = Disk(), []
+    disk = Disk()
+    called = []
     ballots = BallotClock(HandClock(), SLOT, 0, disk.reserve)
     ballots.tick()
     ballots.when_durable(lambda: called.append(1 // 0))
@@ -186,7 +195,8 @@ def test_a_small_step_of_the_wall_is_followed_and_a_large_one_is_not() -> None:
     assert ballots.follow_wall(5.0) == 2.0
     assert ballots.now_ms() == clock.wall_ms()
     for step_ms in (5_001, -3_600_000):
-        before_ms, wall_ms = ballots.now_ms(), clock.wall
+        before_ms = ballots.now_ms()
+        wall_ms = clock.wall
         clock.wall += step_ms
         assert ballots.follow_wall(5.0) == step_ms / 1000
         assert ballots.now_ms() == before_ms

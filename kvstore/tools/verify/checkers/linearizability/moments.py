@@ -125,7 +125,8 @@ def moments_of(definite: Sequence[Step], optional: Sequence[Step], appends: bool
     free: list[int] = []
     bits = invoked = optionals = 0
     foreseen = _foreseen(definite, optional, completing) if appends else {}
-    moments, placed = [], []
+    moments = []
+    placed = []
     for place, step in enumerate(completing):
         now = step.completed or 0
         while invoked < len(definite) and definite[invoked].invoked < now:
@@ -138,7 +139,8 @@ def moments_of(definite: Sequence[Step], optional: Sequence[Step], appends: bool
             optionals += 1
         exact: dict[State, int] = {}
         sources: dict[State, int] = {}
-        observers, changes = [], []
+        observers = []
+        changes = []
         unseen = resets = 0
         for other_place, (bit, _, other) in sorted(in_flight.items()):
             accepts = other.accepts or frozenset()
@@ -202,7 +204,8 @@ class Waiting:
     """For each state who accepts it alone, and which changes lead to it: is leaving it now leaving it for good?"""
 
     def __init__(self, placed: Sequence[Placed], optional: Sequence[Step], moments: Sequence[Moment]) -> None:
-        self._placed, self._moments = placed, moments
+        self._placed = placed
+        self._moments = moments
         self._completions = [one.step.completed or 0 for one in placed]
         self._optional = optional
         self._places: dict[State, list[int]] = defaultdict(list)
@@ -227,14 +230,16 @@ class Waiting:
         places = self._places.get(state)
         if places is None or self._moments[passed].sources.get(state, 0) & ~done:
             return None
-        found, latest = None, -1
+        found = None
+        latest = -1
         end = bisect_left(self._until[state], self._next_source(passed, state, used))
         for place in reversed(places[max(0, end - LOOK_BACK) : end]):
             if place < passed:
                 break
             one = self._placed[place]
             if one.step.invoked > latest and not (one.since <= passed and done & one.bit):
-                found, latest = place, one.step.invoked
+                found = place
+                latest = one.step.invoked
         return found
 
     def first(self, passed: int, state: State, done: int) -> int:
@@ -317,9 +322,11 @@ def _zone(met: Sequence[int], change: Step | None, completing: Sequence[Step], c
     end = completing[last].invoked
     if change is None:
         return _Zone(-1, end, last, frozenset((end,)))
-    begin, rests_on = completions[met[0]], {change.invoked, completing[met[0]].invoked, end}
+    begin = completions[met[0]]
+    rests_on = {change.invoked, completing[met[0]].invoked, end}
     if change.completed is not None and change.completed < begin:
-        begin, rests_on = change.completed, {change.invoked, end}
+        begin = change.completed
+        rests_on = {change.invoked, end}
     return _Zone(begin, max(end, change.invoked), last, frozenset(rests_on))
 
 
@@ -334,7 +341,8 @@ def _inside(
             step = completing[place]
             is_of_it = step.target == state or (step.accepts is not None and state in step.accepts)
             if step.invoked > zone.begin and not is_of_it and (within is None or step.accepts is None):
-                within, at = step, max(place, zone.place)
+                within = step
+                at = max(place, zone.place)
                 if step.accepts is None:
                     break
         if within is not None:

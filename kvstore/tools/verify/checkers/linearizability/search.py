@@ -93,7 +93,8 @@ class Search:
         self.suspects: frozenset[int] = frozenset() if seen is None else seen.invoked
         """Operations that contradict one another, by their invocations, where that is seen without a search."""
         if seen is not None:
-            self.answer, self.furthest = False, seen.place
+            self.answer = False
+            self.furthest = seen.place
             return
         for state in beginnings:
             self._reach(0, state, 0, 0)

@@ -134,7 +134,9 @@ def test_changes_in_a_write_ahead_log_are_seen(db, path):
 
 def test_the_change_time_is_not_trusted_after_the_system_clock_is_set_back(db, warm_up, monkeypatch):
     warm_up(db)
-    real_ns, real_coarse_ns, hour_ns = time.time_ns, time.clock_gettime_ns, 3_600 * 10**9
+    real_ns = time.time_ns
+    real_coarse_ns = time.clock_gettime_ns
+    hour_ns = 3_600 * 10**9
     monkeypatch.setattr(time, "time_ns", lambda: real_ns() - hour_ns)
     monkeypatch.setattr(time, "clock_gettime_ns", lambda clock: real_coarse_ns(clock) - hour_ns)
     for _ in range(2 * direct.READS_BEFORE_SNAPSHOT):

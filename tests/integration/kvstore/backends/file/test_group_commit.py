@@ -49,7 +49,8 @@ async def test_tasks_share_one_commit_and_a_lone_write_has_its_own(db, path):
 def test_threads_share_one_commit(path):
     with kvstore.open(path, timeout=60) as db, ThreadPoolExecutor(16) as pool:
         db.put("first", "1")
-        before, store = commits(path), db._async._store
+        before = commits(path)
+        store = db._async._store
         with store._file.guard:
             writes = [pool.submit(db.put, f"k{number}", "v") for number in range(16)]
             while len(store._attempts._worker.writes._waiting) < 15:  # the first has left the queue, or soon will
@@ -102,7 +103,8 @@ def test_a_write_that_raises_is_undone_alone(file, path, position):
         putting(b"half", b"1")(writing)
         raise ValueError("half done")
 
-    works, before = [putting(b"a", b"1"), putting(b"b", b"2")], commits(path)
+    works = [putting(b"a", b"1"), putting(b"b", b"2")]
+    before = commits(path)
     works.insert(position, failing)
     futures = run_as_group(file, *works)
     assert isinstance(futures.pop(position).exception(), ValueError)
@@ -125,7 +127,8 @@ def test_a_cancelled_write_is_left_out(file):
 
 
 def test_no_write_is_acknowledged_before_the_commit(file, path):
-    seen, before = [], commits(path)
+    seen = []
+    before = commits(path)
 
     def observe(futures):
         for future in futures:

@@ -34,7 +34,8 @@ async def test_what_is_written_is_read_with_all_that_belongs_to_it(db: AsyncClie
 
 
 async def test_a_second_client_of_the_file_sees_it_at_once_and_versions_grow(opened: Opened) -> None:
-    one, other = await opened(), await opened()
+    one = await opened()
+    other = await opened()
     versions = [(await client.put("a", b"%d" % turn)).version for turn in range(4) for client in (one, other)]
     versions += [(await one.delete("a")).version, (await other.delete("a")).version, (await one.put("a", "x")).version]
     assert versions == sorted(set(versions))

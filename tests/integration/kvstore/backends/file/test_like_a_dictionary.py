@@ -64,7 +64,8 @@ def test_the_same_operations_give_the_same_results(steps: list[tuple[bool, tuple
 
 
 async def compare(path: Path, steps: list[tuple[bool, tuple[Any, ...]]]) -> None:
-    model, clock = Model(), ShiftedClock()
+    model = Model()
+    clock = ShiftedClock()
     frozen_ms = clock.wall_ms()
     clock.wall_ms = lambda: frozen_ms + clock.wall_shift_ms  # type: ignore[method-assign]
     clients = [AsyncClient(FileStore(path, clock=clock)) for _ in range(2)]

@@ -31,7 +31,8 @@ async def until_waiters(client: AsyncClient, count: int) -> None:
 
 
 async def test_one_holds_it_and_the_others_are_told_who(opened: Opened) -> None:
-    one, other = await opened(), await opened()
+    one = await opened()
+    other = await opened()
     async with one.lock("l", owner="me", ttl=10) as lock:
         with pytest.raises(kvstore.LockHeld) as held:
             await other.lock("l", wait=0).acquire()
@@ -52,7 +53,8 @@ async def test_one_holds_it_and_the_others_are_told_who(opened: Opened) -> None:
 
 
 async def test_fences_grow_and_an_older_one_is_refused_even_after_deletion(opened: Opened) -> None:
-    one, other = await opened(), await opened()
+    one = await opened()
+    other = await opened()
     async with one.lock("l") as lock:
         old = lock.fenced
         await one.put("a", "1", fence=lock)
@@ -69,11 +71,13 @@ async def test_fences_grow_and_an_older_one_is_refused_even_after_deletion(opene
 
 
 async def test_a_paused_holder_does_not_write_between_the_read_and_the_write_of_the_next(opened: Opened) -> None:
-    one, other = await opened(), await opened()
+    one = await opened()
+    other = await opened()
     await one.put("a", "5", content_type="text/plain", ttl=60)
     async with one.lock("l") as lock:
         old = lock.fenced
-        fenced, plain = await one.get("a", fence=lock), await one.get("a")
+        fenced = await one.get("a", fence=lock)
+        plain = await one.get("a")
         assert fenced is not None
         assert plain is not None
         assert (fenced.value, fenced.version, fenced.receipt) == (plain.value, plain.version, plain.receipt)
@@ -92,7 +96,8 @@ async def test_a_paused_holder_does_not_write_between_the_read_and_the_write_of_
 
 
 async def test_a_key_without_a_value_remembers_a_reader(opened: Opened, clock: ShiftedClock) -> None:
-    one, other = await opened(), await opened()
+    one = await opened()
+    other = await opened()
     await one.put("deleted", "x")
     await one.delete("deleted")
     await one.put("expired", "x", ttl=1)
@@ -136,7 +141,8 @@ async def test_what_a_fenced_read_can_not_be_is_refused(db: AsyncClient) -> None
 
 
 async def test_a_get_of_a_batch_bears_a_fence(opened: Opened) -> None:
-    one, other = await opened(), await opened()
+    one = await opened()
+    other = await opened()
     await one.put("a", "5")
     async with one.lock("l") as lock:
         old = lock.fenced
@@ -211,7 +217,8 @@ async def test_who_waits_gets_it_in_order(opened: Opened) -> None:
 
 
 async def test_who_is_cancelled_leaves_the_line_and_holds_nothing(opened: Opened) -> None:
-    one, other = await opened(), await opened()
+    one = await opened()
+    other = await opened()
     async with one.lock("l"):
         waiting = asyncio.ensure_future(other.lock("l", wait=30).acquire())
         await until_waiters(one, 1)
@@ -223,7 +230,8 @@ async def test_who_is_cancelled_leaves_the_line_and_holds_nothing(opened: Opened
 
 
 async def test_acquiring_that_is_cancelled_at_any_moment_leaves_no_grant_behind(opened: Opened) -> None:
-    one, other = await opened(), await opened()
+    one = await opened()
+    other = await opened()
     for turn in range(30):
         acquiring = asyncio.ensure_future(one.lock("l", wait=5).acquire())
         await asyncio.sleep(turn / 3_000)
@@ -238,7 +246,8 @@ async def test_acquiring_that_is_cancelled_at_any_moment_leaves_no_grant_behind(
 
 
 async def test_permits(opened: Opened) -> None:
-    one, other = await opened(), await opened()
+    one = await opened()
+    other = await opened()
     async with one.lock("l", permits=2) as first, other.lock("l", permits=2) as second:
         assert first.fence < second.fence
         with pytest.raises(kvstore.LockHeld):
@@ -283,7 +292,8 @@ async def test_what_no_lock_can_be_is_refused(path: Path) -> None:
 
 
 async def test_a_vote_is_decided_once(opened: Opened) -> None:
-    one, other = await opened(), await opened()
+    one = await opened()
+    other = await opened()
     assert await one.vote_result("v") is None
     decisions = await asyncio.gather(
         *(client.vote("v", name, {"n": name}) for client, name in ((one, "a"), (other, "b")))
@@ -302,7 +312,8 @@ async def test_a_vote_is_decided_once(opened: Opened) -> None:
 
 
 async def test_an_election_is_the_lock_of_its_name(opened: Opened) -> None:
-    one, other = await opened(), await opened()
+    one = await opened()
+    other = await opened()
     async with one.election("e", candidate="me") as election:
         leader = await other.election("e").leader()
         assert leader is not None

@@ -29,7 +29,8 @@ from kvstore.backends.file.transaction_runner import Attempts
 from kvstore.cluster.runtime.clock import SystemClock
 from kvstore.storage.shared_file.file import SharedFile
 
-LOCK, COUNTER = "the lock", "counter"
+LOCK = "the lock"
+COUNTER = "counter"
 TTL_S = 1.0
 VOTES = 25
 INCREMENTS = 40

@@ -78,7 +78,10 @@ async def start() -> AsyncIterator[Start]:
     async with AsyncExitStack() as stack:
 
         async def start_node(body_timeout_s: float = 30.0, **settings: Any) -> Node:
-            backend, locks, view, metrics = HonestBackend(), HonestLocks(), ThreeNodes(), Metrics()
+            backend = HonestBackend()
+            locks = HonestLocks()
+            view = ThreeNodes()
+            metrics = Metrics()
             config = NodeConfig(**(CONFIG | settings))
             server = HttpServer(config, backend, locks, view, metrics, lambda: NOW_MS, body_timeout_s)
             await server.start()

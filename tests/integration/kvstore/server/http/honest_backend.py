@@ -103,12 +103,15 @@ class HonestBackend:
         if request.once is not None:
             return NotYetSupported(("n2",))
         await self._arrive(request)
-        records, results, names = dict(self.records), [], self._names(request.needed)
+        records = dict(self.records)
+        results = []
+        names = self._names(request.needed)
         for place, (key, edit) in enumerate(request.edits):
             ran = run([replace(edit, now_ms=NOW_MS)], records.get(key), self._ballot())
             if isinstance(ran, Failed):
                 return Ended(Failed(place, ran.why), names)
-            records[key], results = ran.record, results + ran.results
+            records[key] = ran.record
+            results = results + ran.results
         self.records.update(records)
         return Ended(Applied(results), names)
 
@@ -119,11 +122,13 @@ class HonestBackend:
         await self._arrive(request)
         if self.next_outcome is not None:
             return self._staged()  # type: ignore[no-any-return]
-        names, fence = self._names(request.needed), request.fence
+        names = self._names(request.needed)
+        fence = request.fence
         if fence is not None:
             if fence.number > self.granted.get(fence.lock, 0):
                 return BadFence(self.granted.get(fence.lock, 0))
-            settle, base = Settle(fence=fence), self.records.get(request.key)
+            settle = Settle(fence=fence)
+            base = self.records.get(request.key)
             marked = settle.marked(base, self._ballot() if base is None else base.ballot, NONE)
             if (refusal := settle.conflict(marked, names)) is not None:
                 return refusal
@@ -234,7 +239,8 @@ class HonestBackend:
             await self.gate.wait()
 
     def _staged(self) -> Any:
-        outcome, self.next_outcome = self.next_outcome, None
+        outcome = self.next_outcome
+        self.next_outcome = None
         if isinstance(outcome, Exception):
             raise outcome
         return outcome

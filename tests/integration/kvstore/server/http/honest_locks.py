@@ -200,7 +200,8 @@ class HonestLocks:
         self._news.set()
 
     def _staged(self) -> Any:
-        outcome, self.next_outcome = self.next_outcome, None
+        outcome = self.next_outcome
+        self.next_outcome = None
         if isinstance(outcome, Exception):
             raise outcome
         return outcome

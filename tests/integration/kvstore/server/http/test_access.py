@@ -78,7 +78,8 @@ async def test_every_route_asks_for_its_right(closed: Node, monkeypatch: pytest.
         if pattern.startswith("/ui"):
             assert (await closed.ask(method, pattern)).status == 200
             continue
-        path, grant = pattern.replace("%zz", "app/x") + queries.get(pattern, ""), needed(method, pattern)
+        path = pattern.replace("%zz", "app/x") + queries.get(pattern, "")
+        grant = needed(method, pattern)
         refused = {"": 401, "not-a-token": 401, new_secret(): 401}
         if grant is not None:
             refused |= {all_but[right]: 403 for right in RIGHTS if right in grant} | {only[None]: 403}
@@ -112,7 +113,8 @@ async def test_what_the_quick_lane_remembers_opens_nothing_else(closed: Node) ->
 
 
 async def test_health_is_open_and_metrics_are_closed_unless_it_is_set(start: Start, root_file: Path) -> None:
-    usual, other = await start(root_token_file=root_file), await start(root_token_file=root_file, metrics_access="open")
+    usual = await start(root_token_file=root_file)
+    other = await start(root_token_file=root_file, metrics_access="open")
     assert [(await usual.ask("GET", path)).status for path in ("/livez", "/readyz", "/metrics")] == [200, 200, 401]
     assert (await other.ask("GET", "/metrics")).status == 200
 
@@ -135,8 +137,11 @@ async def test_pages_tell_of_nothing_but_what_may_be_seen(closed: Node, what: st
     for name in (*seen, "a", "app-1", "apple", "gone-not", "user", "z"):
         store(closed, name.encode(), b"v")
         await closed.ask("POST", f"/v1/locks/{name}", json={"owner": "me"}, headers=bearer(ROOT))
-    right, prefixes = "read" if what == "kv" else "lock", ("user:", "app", "app/1", "app-2/*", "gone")
-    token, found, after = await make(closed, *(f"{right}:{prefix}" for prefix in prefixes)), [], ""
+    right = "read" if what == "kv" else "lock"
+    prefixes = ("user:", "app", "app/1", "app-2/*", "gone")
+    token = await make(closed, *(f"{right}:{prefix}" for prefix in prefixes))
+    found = []
+    after = ""
     while after is not None:
         page = (await closed.ask("GET", f"/v1/{what}?limit={limit}&after={quote(after)}", headers=bearer(token))).json
         found += [one["key"] for one in page["keys"]] if what == "kv" else [one["name"] for one in page["locks"]]
@@ -169,7 +174,8 @@ async def test_each_operation_of_a_batch_is_judged_and_noted(closed: Node, tmp_p
 
 
 async def test_what_names_many_keys_needs_the_right_to_each(closed: Node) -> None:
-    headers, put = bearer(await make(closed, "read:app", "write:app", "write:drop/")), {"op": "delete", "key": "app/x"}
+    headers = bearer(await make(closed, "read:app", "write:app", "write:drop/"))
+    put = {"op": "delete", "key": "app/x"}
     for body, status in (
         ({"operations": [put, {"op": "delete", "key": "drop/x"}]}, 200),
         ({"operations": [put, {"op": "delete", "key": "apple"}]}, 403),

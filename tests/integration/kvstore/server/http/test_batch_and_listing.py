@@ -95,7 +95,8 @@ async def test_a_bad_operation_leaves_the_others_alone(node: Node) -> None:
 
 
 async def test_half_a_surrogate_pair_is_refused(node: Node) -> None:
-    key, value = rb'{"op": "put", "key": "\ud800", "value": "v"}', rb'{"op": "put", "key": "a", "value": "\ud800"}'
+    key = rb'{"op": "put", "key": "\ud800", "value": "v"}'
+    value = rb'{"op": "put", "key": "a", "value": "\ud800"}'
     answer = await node.ask("POST", "/v1/batch", data=b'{"operations": [%s, %s]}' % (key, value), headers=JSON)
     assert (answer.status, answer.json["code"]) == (400, "bad-json")
     assert "half of a surrogate pair" in answer.json["detail"]

@@ -60,7 +60,9 @@ async def turns(count: int) -> None:
 async def test_no_more_are_under_way_than_fit_side_by_side(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(batch, "SIDE_BY_SIDE", 3)
     gates = [asyncio.Event() for _ in range(8)]
-    write, highest, under_way = node.backend.write, 0, 0
+    write = node.backend.write
+    highest = 0
+    under_way = 0
 
     async def count(request: WriteRequest) -> WriteOutcome:
         nonlocal highest, under_way
@@ -124,7 +126,8 @@ async def test_what_has_to_wait_for_room_has_less_time_left(node: Node, monkeypa
     await asyncio.sleep(0.03)
     go_on(node)
     assert codes(await running) == [200, 200, 200, "bad-fence"]
-    at_once, later = [request.timeout_s for request in node.backend.seen][:2], node.backend.seen[2:]
+    at_once = [request.timeout_s for request in node.backend.seen][:2]
+    later = node.backend.seen[2:]
     assert all(30.0 < request.timeout_s <= min(at_once) - 0.02 for request in later)
 
 

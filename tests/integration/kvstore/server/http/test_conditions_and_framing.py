@@ -18,9 +18,11 @@ from tests.integration.kvstore.server.http.conftest import Node
 from tests.integration.kvstore.server.http.honest_backend import WRITTEN_MS
 from tests.integration.kvstore.server.http.test_fast_path import Stream, answer_of, ask, connect, store, tasks_made
 
-TAG, OTHER = f'"{version_text(ballot_of(WRITTEN_MS, 0, 0))}"', '"0000000000000001"'
+TAG = f'"{version_text(ballot_of(WRITTEN_MS, 0, 0))}"'
+OTHER = '"0000000000000001"'
 WRITTEN = "Thu, 09 Oct 2025 08:53:20 GMT"
-EARLIER, LATER = "Thu, 09 Oct 2025 08:53:19 GMT", "Thursday, 09-Oct-25 08:53:21 GMT"
+EARLIER = "Thu, 09 Oct 2025 08:53:19 GMT"
+LATER = "Thursday, 09-Oct-25 08:53:21 GMT"
 
 READS = [
     ("k", "", 200),
@@ -136,7 +138,8 @@ async def outcome(node: Node, way: str, method: str, key: str, headers: str) -> 
     node.backend.records.clear()
     node.backend._count = 1
     store(node, b"k", b"1")
-    stream, request = await connect(node), request_of(method, key, headers)
+    stream = await connect(node)
+    request = request_of(method, key, headers)
     with tasks_made() as made:
         if way == "behind another":
             stream[1].write(b"GET /livez HTTP/1.1\r\nHost: localhost\r\n\r\n" + request)

@@ -14,7 +14,8 @@ from tests.integration.kvstore.server.http.conftest import Node, Start
 from tests.integration.kvstore.server.http.test_fast_path import GET, ask, go_on, tasks_made, under_way
 
 BOTH_LOOPS = True
-ELSEWHERE, STRANGER = "Host: evil.example", "Host: localhost\r\nOrigin: http://evil.example"
+ELSEWHERE = "Host: evil.example"
+STRANGER = "Host: localhost\r\nOrigin: http://evil.example"
 
 
 def served(node: Node) -> list[tuple[str, str, Route]]:

@@ -210,7 +210,8 @@ async def test_nor_does_the_task_begin_the_second_when_it_has_its_first_turn(nod
     arrived = len(node.backend.seen)
     node.backend.gate = asyncio.Event()
     assert node.server._listener is not None
-    one, wire = node.server._listener(), Wire()
+    one = node.server._listener()
+    wire = Wire()
     one.connection_made(wire)
     one.data_received(put(b"k", b"v"))
     one.data_received(b"GET /livez" + VERSION + b"\r\n")
@@ -443,7 +444,8 @@ async def test_a_connection_at_work_is_not_closed_to_make_room(start: Start) -> 
 async def test_a_connection_at_work_is_not_taken_for_idle(
     node: Node, is_first: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    looks, look = 0, Connection.close_if_quiet
+    looks = 0
+    look = Connection.close_if_quiet
 
     def count(one: Connection) -> None:
         nonlocal looks
@@ -469,7 +471,8 @@ async def test_a_connection_at_work_is_not_taken_for_idle(
 
 async def test_an_answer_puts_off_the_end_of_an_idle_connection(node: Node) -> None:
     stream = await connect(node)
-    one, now = only_connection(node), asyncio.get_running_loop().time
+    one = only_connection(node)
+    now = asyncio.get_running_loop().time
     for request in (GET, b"GET /livez" + VERSION + b"\r\n"):
         asked_s = now()
         await until(lambda asked_s=asked_s: now() > asked_s)  # type: ignore[misc]

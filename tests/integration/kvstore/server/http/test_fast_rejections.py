@@ -120,7 +120,8 @@ async def test_one_that_would_come_too_late_is_refused_though_there_is_room(node
 
 @pytest.mark.parametrize("request_", [PUT, put(b"k", b"v", b"X-New: 1\r\n"), b"DELETE /v1/kv/k" + VERSION + b"\r\n"])
 async def test_a_refusal_that_is_held_goes_out_in_a_moment(full: Node, request_: bytes) -> None:
-    held, stream = holding(full, 0.2), await connect(full)
+    held = holding(full, 0.2)
+    stream = await connect(full)
     for _ in range(2):
         began_s = asyncio.get_running_loop().time()
         assert (await ask(stream, request_))[0] == 503
@@ -173,7 +174,8 @@ async def test_of_a_time_that_the_request_names_it_takes_half_at_most(full: Node
 
 
 async def test_refusals_are_no_answers_and_all_else_is(full: Node) -> None:
-    held, stream = holding(full, 0.0), await connect(full)
+    held = holding(full, 0.0)
+    stream = await connect(full)
     before = held._counts.answers
     for request in (PUT, put(b"k", b"v", b"X-New: 1\r\n"), b"DELETE /v1/kv/k" + VERSION + b"\r\n"):
         assert (await ask(stream, request))[0] == 503
@@ -183,7 +185,8 @@ async def test_refusals_are_no_answers_and_all_else_is(full: Node) -> None:
 
 
 async def test_a_node_that_stops_says_what_became_of_those_it_holds(start: Start, full: Node) -> None:
-    held, stream = holding(full, 0.3), await connect(full)
+    held = holding(full, 0.3)
+    stream = await connect(full)
     stream[1].write(PUT)
     await until(lambda: held.held == 1)
     assert full.backend.gate is not None

@@ -120,7 +120,8 @@ async def send_in_pieces(node: Node, stream: tuple[asyncio.StreamReader, asyncio
 
 async def test_no_part_of_a_request_is_taken_for_another(node: Node) -> None:
     """Though it looks like one that is known."""
-    stream, inner = await connect(node), put(b"inner", b"1")
+    stream = await connect(node)
+    inner = put(b"inner", b"1")
     outer = put(b"outer", inner)
     await send_in_pieces(node, stream, outer[: -len(inner)], inner)
     assert (await answer_of(stream))[0] == 200

@@ -263,7 +263,8 @@ async def test_a_tombstone_is_absent_and_still_has_an_age(node: Node) -> None:
 
 async def test_accept_is_compared_with_the_stored_type(node: Node) -> None:
     await node.ask("PUT", "/v1/kv/k", data=b"v", headers={"Content-Type": "text/plain; charset=utf-8"})
-    good, bad = ("text/*", "text/html, */*;q=0.1"), ("image/png", "text/plain;q=0, */*")
+    good = ("text/*", "text/html, */*;q=0.1")
+    bad = ("image/png", "text/plain;q=0, */*")
     for accept, status in [(accept, 200) for accept in good] + [(accept, 406) for accept in bad]:
         answer = await node.ask("GET", "/v1/kv/k", headers={"Accept": accept})
         assert answer.status == status, accept

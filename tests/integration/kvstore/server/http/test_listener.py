@@ -65,7 +65,9 @@ async def test_a_port_that_is_taken_is_told() -> None:
 async def test_where_a_handle_can_not_be_had_nothing_is_left_open(monkeypatch: pytest.MonkeyPatch) -> None:
     (await Entrance.open(asyncio.Protocol, "127.0.0.1", 0)).close()
     await asyncio.sleep(0)  # what a loop opens once, for itself, is open now
-    before, made, dup = open_files(), 0, os.dup
+    before = open_files()
+    made = 0
+    dup = os.dup
 
     def fail_at_the_tenth(descriptor: int) -> int:
         nonlocal made

@@ -71,7 +71,8 @@ async def test_who_waits_gets_it_in_order(node: Node) -> None:
     for task in waiting:
         assert (await release(node, token)).status == 200
         granted = (await task).json
-        token, fences = granted["token"], [*fences, granted["fence"]]
+        token = granted["token"]
+        fences = [*fences, granted["fence"]]
         assert granted["owner"] == f"w{len(fences)}"
     assert fences == sorted(set(fences))
 

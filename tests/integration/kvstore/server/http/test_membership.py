@@ -1,4 +1,5 @@
-"""The routes that change the members: what they take and answer. What they do: tests/e2e/cluster/test_membership_changes.py."""
+"""The routes that change the members: what they take and answer. What they do:
+tests/e2e/cluster/test_membership_changes.py."""
 
 from __future__ import annotations
 

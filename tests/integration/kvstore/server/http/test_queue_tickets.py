@@ -38,7 +38,8 @@ async def test_what_the_client_says_of_its_turn_counts(node: Node) -> None:
 
 
 async def test_each_task_and_each_thread_of_a_client_has_its_own(node: Node) -> None:
-    seen, turns = node.backend.seen, iter(range(5, 8))
+    seen = node.backend.seen
+    turns = iter(range(5, 8))
 
     def refuse() -> int:
         turn = next(turns)
@@ -61,7 +62,8 @@ async def test_each_task_and_each_thread_of_a_client_has_its_own(node: Node) -> 
                 client.put("k", value, if_match=STALE)
 
     async with kvstore.connect_async(f"127.0.0.1:{node.port}", idempotent=False) as client:
-        one, other = asyncio.Event(), asyncio.Event()
+        one = asyncio.Event()
+        other = asyncio.Event()
         first = asyncio.create_task(try_twice(client, one, other))
         await one.wait()
         await asyncio.gather(first, try_twice(client, other, other))

@@ -63,7 +63,8 @@ def described() -> Document:
 
 def test_limits_are_those_of_the_code() -> None:
     document = described()
-    paths, wish = document["paths"], document["components"]["schemas"]["Acquire"]["properties"]
+    paths = document["paths"]
+    wish = document["components"]["schemas"]["Acquire"]["properties"]
 
     assert paths["/v1/kv/{key}"]["parameters"][0]["schema"]["maxLength"] == KEY_BYTES_MAX
     assert paths["/v1/locks/{name}"]["parameters"][0]["schema"]["maxLength"] == NAME_BYTES_MAX
@@ -90,7 +91,9 @@ async def test_times_of_a_lock_are_taken_as_described(node: Node, field: str, te
 @pytest.mark.cluster
 def test_every_command_of_the_page_is_answered_as_it_says(tmp_path: Path) -> None:
     """In the order of the page, against a fresh cluster; answers in JSON have the fields that are shown."""
-    shell, body, token = shutil.which("sh"), tmp_path / "body", ""
+    shell = shutil.which("sh")
+    body = tmp_path / "body"
+    token = ""
     assert shell is not None
     (tmp_path / ".curlrc").write_text(f'silent\noutput = "{body}"\nwrite-out = "%{{http_code}}"\n')
     examples = EXAMPLE.findall(PAGE.read_text("utf-8"))

@@ -46,7 +46,8 @@ class Node:
 
         How many were refused in each whole second.
         """
-        ends_s, began_s = self.now_s + seconds, self.now_s
+        ends_s = self.now_s + seconds
+        began_s = self.now_s
         due = [(self.now_s, number) for number in range(clients)]
         counts = [0] * int(seconds)
         while self.now_s < ends_s:

@@ -1,4 +1,5 @@
-"""ttl on writes, and what reads say of it. That values go is the cluster's to do: tests/integration/cluster/test_expiry.py."""
+"""ttl on writes, and what reads say of it. That values go is the cluster's to do:
+tests/integration/cluster/test_expiry.py."""
 
 from __future__ import annotations
 

@@ -105,7 +105,8 @@ async def campaign(node: Node, candidate: str, **body: Any) -> Reply:
 async def test_one_leads_until_it_resigns(node: Node) -> None:
     assert (await node.ask("GET", "/v1/elections/e")).json["code"] == "not-held"
     elected = await campaign(node, "a", ttl="30s")
-    token, term = elected.json["token"], elected.json["term"]
+    token = elected.json["token"]
+    term = elected.json["term"]
     assert elected.status == 201
     assert elected.json == {"name": "e", "leader": "a", "term": term, "token": token, "ttl": "30s"}
     refused = await campaign(node, "b")

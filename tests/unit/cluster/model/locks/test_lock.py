@@ -48,7 +48,9 @@ def world() -> World:
 
 
 async def test_a_contender_must_watch_the_whole_lease_itself(world: World) -> None:
-    holder, contender, late = world.lock(), world.lock(), world.lock()
+    holder = world.lock()
+    contender = world.lock()
+    late = world.lock()
     assert await holder.acquire(wish("a"), TIMEOUT_S) is not None
     assert await contender.acquire(wish("b"), TIMEOUT_S) is None
     world.clock.pass_s(11)
@@ -57,7 +59,8 @@ async def test_a_contender_must_watch_the_whole_lease_itself(world: World) -> No
 
 
 async def test_a_renewed_lease_is_not_taken_over(world: World) -> None:
-    holder, contender = world.lock(), world.lock()
+    holder = world.lock()
+    contender = world.lock()
     await holder.acquire(wish("a"), TIMEOUT_S)
     for _ in range(5):
         assert await contender.acquire(wish("b"), TIMEOUT_S) is None
@@ -128,7 +131,8 @@ class Process(FakeClock):
 
     def __init__(self, true: FakeClock, rate: float) -> None:
         super().__init__()
-        self._true, self._rate = true, rate
+        self._true = true
+        self._rate = rate
 
     def monotonic_s(self) -> float:
         return 1_000 * self._rate + self._true.now_s * self._rate
@@ -158,7 +162,8 @@ class Locking(RuleBasedStateMachine):
         self.clocks = [Process(self.true, rate) for rate in RATES]
         self.locks = [Lock(KEY, self.register, LeaseWatch(clock)) for clock in self.clocks]
         self.grants: list[TwinGrant] = []
-        self.permits, self.fence = 1, 0
+        self.permits = 1
+        self.fence = 0
         self.diary: dict[tuple[int, int, int], float] = {}
         """(process, fence, renewals) -> when that process first saw it, by its own clock."""
         self.counted_until_s: dict[int, float] = {}
@@ -253,7 +258,8 @@ class Locking(RuleBasedStateMachine):
 
     @rule(process=st.integers(0, 2), token=st.sampled_from(TOKENS), heir=st.sampled_from(TOKENS))
     def hand_on(self, process: int, token: str, heir: str) -> None:
-        own, ttl_s = self.of(token), 5.0
+        own = self.of(token)
+        ttl_s = 5.0
         if own is not None:
             self.grants.remove(own)
             before = self.of(heir)
@@ -314,7 +320,8 @@ async def test_a_step_of_which_nobody_knows_is_safe_to_repeat(world: World, is_a
     lock = world.lock()
 
     async def twice(step: str, *what: object) -> object:
-        world.register.next_failure, world.register.is_applied = MayBeChanged("nobody knows"), is_applied
+        world.register.next_failure = MayBeChanged("nobody knows")
+        world.register.is_applied = is_applied
         try:
             return await getattr(lock, step)(*what, TIMEOUT_S)
         except MayBeChanged:

@@ -34,7 +34,8 @@ async def test_the_first_wins_and_all_are_told_the_same(vote: Vote, register: Me
 async def test_proposing_again_after_an_unknown_outcome_does_no_harm(
     vote: Vote, register: MemoryRegister, is_applied: bool
 ) -> None:
-    register.next_failure, register.is_applied = MayBeChanged("nobody knows"), is_applied
+    register.next_failure = MayBeChanged("nobody knows")
+    register.is_applied = is_applied
     with pytest.raises(MayBeChanged):
         await vote.propose(Proposal("a", b"1"), 1)
     again = await vote.propose(Proposal("a", b"1"), 1)

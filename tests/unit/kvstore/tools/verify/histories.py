@@ -58,8 +58,12 @@ class Register:
         versions: bool = False,
         key: str = "k",
     ) -> None:
-        self._dice, self._values, self._kinds = dice, values, kinds
-        self._unknown, self._versions, self._key = unknown, versions, key
+        self._dice = dice
+        self._values = values
+        self._kinds = kinds
+        self._unknown = unknown
+        self._versions = versions
+        self._key = key
         self._idle: list[int] = list(range(processes))
         self._processes = processes
         self._value: Any = None

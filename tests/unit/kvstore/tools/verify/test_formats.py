@@ -82,7 +82,8 @@ SAVED: dict[str, Callable[[str], bytes]] = {
 @pytest.mark.parametrize("how", SAVED)
 @pytest.mark.parametrize("example", ["jsonl-valid.jsonl", "etcd-valid.log", "kv-valid.txt"])
 def test_a_history_is_the_same_however_it_was_saved(example: str, how: str, tmp_path: Path) -> None:
-    path, form = EXAMPLES[0].parent / example, example.split("-", maxsplit=1)[0]
+    path = EXAMPLES[0].parent / example
+    form = example.split("-", maxsplit=1)[0]
     (tmp_path / "saved").write_bytes(SAVED[how](path.read_text("utf-8")))
 
     assert guess_format(tmp_path / "saved") == form
@@ -126,7 +127,8 @@ def test_operations_go_by_their_common_names(tmp_path: Path) -> None:
 @pytest.mark.parametrize("example", ["jsonl-valid.jsonl", "etcd-valid.log", "kv-valid.txt"])
 def test_a_last_line_that_was_cut_short_is_left_out_and_told(example: str, tmp_path: Path) -> None:
     """As a program leaves it that was killed: the call that the line tells of stays open."""
-    path, form = EXAMPLES[0].parent / example, example.split("-", maxsplit=1)[0]
+    path = EXAMPLES[0].parent / example
+    form = example.split("-", maxsplit=1)[0]
     lines = path.read_text("utf-8").splitlines(keepends=True)
     (tmp_path / "cut").write_text("".join(lines)[: -len(lines[-1]) + 30])
     (tmp_path / "whole").write_text("".join(lines[:-1]))
@@ -215,7 +217,8 @@ def test_a_process_has_one_call_in_flight() -> None:
 
 
 def test_what_is_recorded_is_read_back_the_same(tmp_path: Path) -> None:
-    path, other = tmp_path / "history.jsonl", tmp_path / "copy.jsonl"
+    path = tmp_path / "history.jsonl"
+    other = tmp_path / "copy.jsonl"
     with path.open("wb") as file:
         now = iter(range(100))
         recorder = Recorder(lambda: float(next(now)), file)

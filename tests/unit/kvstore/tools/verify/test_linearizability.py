@@ -71,7 +71,8 @@ STRONG_KINDS = (Kind.READ, Kind.PUT, Kind.CAS, Kind.DELETE)
 def much_at_once(draw: st.DrawFn) -> History:
     """Nearly all calls overlap; often one answer is not true."""
     dice = random.Random(draw(st.integers(0, 2**32)))
-    versions, values = draw(st.booleans()), draw(st.sampled_from((2, 4, 1000)))
+    versions = draw(st.booleans())
+    values = draw(st.sampled_from((2, 4, 1000)))
     unknown = draw(st.sampled_from((0.0, 0.2)))
     register = Register(dice, processes=6, values=values, kinds=STRONG_KINDS, unknown=unknown, versions=versions)
     events = register.run(8)
@@ -110,7 +111,8 @@ def test_one_old_answer_among_thousands_at_once_is_found(versions: bool) -> None
     )
     events = register.run(3000)
     reads = [number for number, event in enumerate(events) if event["type"] == "ok" and event.get("value") is not None]
-    old, late = events[reads[len(reads) // 8]], events[reads[-len(reads) // 8]]
+    old = events[reads[len(reads) // 8]]
+    late = events[reads[-len(reads) // 8]]
     late.update({name: old[name] for name in ("value", "version") if name in old})
 
     judgement = registers.check(history(*events), budget=Budget(steps_per_key=50_000), explain=explain_register)

@@ -34,7 +34,8 @@ def test_a_seed_is_a_plan(cluster: FaultyCluster) -> None:
 def test_every_fault_comes_once_before_any_comes_again(cluster: FaultyCluster) -> None:
     names = [name for name, _, _ in plan(cluster, 3, time_s=600)]
     assert set(names) == set(KINDS)
-    kills, pauses = names.count("kill"), names.count("pause")
+    kills = names.count("kill")
+    pauses = names.count("pause")
     assert abs(kills - pauses) <= 1
     assert kills > 1
 
@@ -60,8 +61,10 @@ def test_names_and_groups() -> None:
 def test_what_calls_felt_is_counted_of_the_victims_own_clients(cluster: FaultyCluster) -> None:
     schedule = Schedule(cluster, ["kill"], 5.0, 1)
     fault = schedule.faults[0]
-    victim, other = fault.victims[0], cluster.others(*fault.victims)[0]
-    fault.begin_s, fault.end_s = 10.0, 20.0
+    victim = fault.victims[0]
+    other = cluster.others(*fault.victims)[0]
+    fault.begin_s = 10.0
+    fault.end_s = 20.0
     usual = [Effort(1.0 + place / 100, 1.005 + place / 100, other, Outcome.OK) for place in range(50)]
     schedule.count(
         [
@@ -80,7 +83,8 @@ def test_what_calls_felt_is_counted_of_the_victims_own_clients(cluster: FaultyCl
 def test_what_nobody_saw_has_not_acted(cluster: FaultyCluster) -> None:
     schedule = Schedule(cluster, ["kill", "slow"], 5.0, 1)
     for fault in schedule.faults:
-        fault.begin_s, fault.end_s = 10.0, 20.0
+        fault.begin_s = 10.0
+        fault.end_s = 20.0
     schedule.count([])
     assert schedule.missed() == ["kill", "slow"]
     for fault in schedule.faults:

@@ -134,7 +134,8 @@ ALL = frozenset({0, 1, 2})
 
 
 def test_a_node_that_only_itself_calls_fit_is_no_primary() -> None:
-    cut_off, rest = frozenset({0}), frozenset({1, 2})
+    cut_off = frozenset({0})
+    rest = frozenset({1, 2})
     told = {endpoint(name): overview(THREE, name, fit) for name, fit in (("n1", cut_off), ("n2", rest), ("n3", rest))}
     table = RoutingTable.of(told, 0)
     assert table is not None
