@@ -19,7 +19,7 @@ with signals.heeding_signals():  # Ctrl-C may come while the rest is imported
 
     from kvstore.api.platforms import IS_POSIX
     from kvstore.cli.common.errors import CommandFailed, ExitCode, advice_on, exit_code_of, in_words, not_on_windows
-    from kvstore.cli.common.global_options import DEFAULT_ENDPOINTS, Choices
+    from kvstore.cli.common.global_options import DEFAULT_ENDPOINTS, CliOptions
     from kvstore.cli.common.options import OUTPUTS, credentials_options, file_flag, option
     from kvstore.cli.common.output import NotShown, note, prepare_streams
     from kvstore.errors import KvstoreError
@@ -122,7 +122,7 @@ def kvstore(context: click.Context, endpoints: str, output: str | None) -> None:
     Exit codes: 0 done, 1 unexpected, 2 usage, 3 not found, 4 condition failed, 5 not applied for lack of replicas,
     6 outcome unknown, 7 not allowed, 8 no node reachable, 9 a check found a violation.
     """
-    choices = context.ensure_object(Choices)
+    choices = context.ensure_object(CliOptions)
     if choices.file is not None and context.invoked_subcommand not in ON_A_FILE_TOO:
         raise click.UsageError(f"`kvstore {context.invoked_subcommand}` works on nodes only; leave --file out")
     choices.named = endpoints

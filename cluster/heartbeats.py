@@ -11,12 +11,12 @@ from collections.abc import Callable
 from functools import partial
 from math import inf
 
-from kvstore.cluster.coordination.services import Parts
+from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.link.transport import ask
 from kvstore.cluster.membership.failure_detector import HEARTBEAT_INTERVAL_S
-from kvstore.cluster.membership.health import Bar
+from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.monitors.clock_skew import WallWatch
-from kvstore.cluster.protocol.messages import LATEST_PROTOCOL, Alive, Answer, Heartbeat, Respond
+from kvstore.cluster.protocol.messages import LATEST_PROTOCOL, Alive, Heartbeat, PeerResult, Respond
 from kvstore.cluster.recovery.state_loss import Recollection
 from kvstore.cluster.snapshots.restore_status import RestoreStatus
 
@@ -32,13 +32,15 @@ LEAVE_S = 0.03
 class Heartbeats:
     """One node's."""
 
-    def __init__(self, parts: Parts, recollection: Recollection, wall_watch: WallWatch, restore: RestoreStatus) -> None:
+    def __init__(
+        self, parts: NodeServices, recollection: Recollection, wall_watch: WallWatch, restore: RestoreStatus
+    ) -> None:
         self._restore = restore
         self._parts = parts
         self._recollection = recollection
         self._wall_watch = wall_watch
         self._clock = parts.context.clock
-        self._roster = parts.context.roster
+        self._roster = parts.context.peer_health
         self._transport = parts.context.transport
         self._beaten_by_s: dict[int, float] = {}
         self._bars_heard: dict[int, int] = {}
@@ -54,7 +56,7 @@ class Heartbeats:
             self.beat_all()
             self._wall_watch.look()
             beats += 1
-            is_asking = self._parts.fitness.bars & Bar.UNVERIFIED and beats < QUICK_BEATS
+            is_asking = self._parts.health.bars & HealthFlag.UNVERIFIED and beats < QUICK_BEATS
             await asyncio.sleep(QUICK_INTERVAL_S if is_asking else HEARTBEAT_INTERVAL_S)
 
     def beat_all(self) -> None:
@@ -90,7 +92,7 @@ class Heartbeats:
         )
         respond(token, alive)
 
-    def _answered(self, sent_s: float, boot: int, slot: int, answer: Answer) -> None:
+    def _answered(self, sent_s: float, boot: int, slot: int, answer: PeerResult) -> None:
         if isinstance(answer, Alive):
             self.on_round_trip(slot, self._clock.monotonic_s() - sent_s)
             self._wall_watch.heard(slot, answer.wall_ms, sent_s)
@@ -121,9 +123,9 @@ class Heartbeats:
         )
 
     @property
-    def _bars(self) -> Bar:
-        bars = self._parts.fitness.bars
-        return bars | Bar.LEAVING if self.is_leaving else bars
+    def _bars(self) -> HealthFlag:
+        bars = self._parts.health.bars
+        return bars | HealthFlag.LEAVING if self.is_leaving else bars
 
     @property
     def _others(self) -> list[int]:

@@ -16,13 +16,13 @@ from typing import Literal, get_args
 import structlog
 
 from kvstore.cluster.coordination.coordinator import Coordinator
-from kvstore.cluster.coordination.driver import BUDGET_SHARE, Context
+from kvstore.cluster.coordination.driver import BUDGET_SHARE, ProtocolContext
 from kvstore.cluster.coordination.hints import BYTES_MAX, Hints
 from kvstore.cluster.coordination.reading.at_least import read_at_least
 from kvstore.cluster.coordination.reading.listing import Listing
 from kvstore.cluster.coordination.reading.sizes import ValueSizes
-from kvstore.cluster.coordination.services import Parts
-from kvstore.cluster.coordination.writing.contention import Company
+from kvstore.cluster.coordination.services import NodeServices
+from kvstore.cluster.coordination.writing.contention import ContentionTracker
 from kvstore.cluster.coordination.writing.displaced_writes import MergeBack
 from kvstore.cluster.coordination.writing.forwarding import Forwards
 from kvstore.cluster.coordination.writing.primary import Primary
@@ -34,7 +34,7 @@ from kvstore.cluster.link.span_recorder import Recorder
 from kvstore.cluster.link.transport import Transport, ask
 from kvstore.cluster.locks.service import ClusterLocks
 from kvstore.cluster.membership.failure_detector import HEARTBEAT_INTERVAL_S
-from kvstore.cluster.membership.health import Fitness, Roster
+from kvstore.cluster.membership.health import NodeHealth, PeerHealth
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.requests import FencedReadOutcome, ReadRequest
 from kvstore.cluster.monitors.clock_skew import WallWatch
@@ -43,7 +43,6 @@ from kvstore.cluster.protocol.disk_full import TOKENS_KEY
 from kvstore.cluster.protocol.lock_messages import LockRequest
 from kvstore.cluster.protocol.messages import (
     AcceptMany,
-    Answer,
     AskRunning,
     DigestRead,
     Forward,
@@ -51,6 +50,7 @@ from kvstore.cluster.protocol.messages import (
     Heartbeat,
     Held,
     OnTopology,
+    PeerResult,
     PrepareMany,
     Read,
     ReplicaRequest,
@@ -58,7 +58,7 @@ from kvstore.cluster.protocol.messages import (
     Respond,
     Scan,
     UnderEpoch,
-    Unfit,
+    Unhealthy,
     WrongEpoch,
 )
 from kvstore.cluster.protocol.prepared import PREPARED_MS_MAX, PreparedBallots
@@ -89,7 +89,7 @@ from kvstore.cluster.repair.anti_entropy.loop import INTERVAL_S, AntiEntropy
 from kvstore.cluster.repair.tombstone_gc.collector import PURGE_AFTER_S, FloorMember, Floors
 from kvstore.cluster.replica.hash_trees import HashTrees
 from kvstore.cluster.replica.replica import Replica
-from kvstore.cluster.replica.watermarks import PartitionMarks
+from kvstore.cluster.replica.watermarks import PartitionWatermarks
 from kvstore.cluster.runtime.ballot_clock import BallotClock
 from kvstore.cluster.runtime.clock import Clock
 from kvstore.cluster.runtime.tasks import Tasks, settle, until
@@ -162,10 +162,10 @@ class ClusterNode:
         self._enter = enter
         ceiling_ms = int(engine.facts.get(CLOCK_CEILING, b"0"))
         self.ballots = BallotClock(clock, slot, ceiling_ms, self._reserve)
-        self.fitness = Fitness()
-        self.roster = Roster(transport.is_alive, slot, self.fitness)
+        self.fitness = NodeHealth()
+        self.roster = PeerHealth(transport.is_alive, slot, self.fitness)
         self.trees = HashTrees(topology().partitions, engine.leaves)
-        self.marks = PartitionMarks(self.trees.partition_of, engine.facts)
+        self.marks = PartitionWatermarks(self.trees.partition_of, engine.facts)
         self.replica = Replica(
             engine,
             commits,
@@ -177,11 +177,11 @@ class ClusterNode:
             fitness=self.fitness,
             on_kept_aside=self._on_kept_aside,
         )
-        self.context = Context(transport, self.ballots, clock, random, self.roster)
+        self.context = ProtocolContext(transport, self.ballots, clock, random, self.roster)
         self.context.epoch = topology().epoch
         self.tracer = Tracer(self.context, recorder or Recorder(), topology, slot)
         self.prepared = PreparedBallots(self.replica.peek, self._expired_up_to)
-        self._company = Company(slot, clock.monotonic_s, self.replica.weak_accepts)
+        self._company = ContentionTracker(slot, clock.monotonic_s, self.replica.weak_accepts)
         self.fitness.on_fit = self._on_fit
         self._in_touch_s = inf
         """When this node ran last and saw a majority; nothing is late before the first beat."""
@@ -239,7 +239,7 @@ class ClusterNode:
         )
         self.disk_watch = DiskWatch(engine, commits, self.fitness, tasks, disk_reserve_bytes)
         self.wall_watch = WallWatch(clock, self.ballots, self.fitness, topology, slot, clock_offset_max_s)
-        parts = Parts(
+        parts = NodeServices(
             self.context, self.replica, engine, commits, self.marks, self.trees, self.fitness, tasks, topology, slot
         )
         self.transactions = Transactions(parts, self.coordinator, self.primary.lines)
@@ -352,7 +352,7 @@ class ClusterNode:
             return await self.coordinator.read_fenced(request, request.fence)
         return await (self._read_at_least if request.at_least else self.coordinator.read)(request)
 
-    async def versions(self, key: bytes, timeout_s: float) -> dict[int, Answer | None]:
+    async def versions(self, key: bytes, timeout_s: float) -> dict[int, PeerResult | None]:
         """What each replica of the key holds, by slot: a Held without the value, another answer, or None for one that
         seems to be away."""
         slots = self._topology().replicas_of(key)
@@ -367,7 +367,7 @@ class ClusterNode:
         slot = next(iter(self.roster.readable(topology.replica_slots[partition])), None)
         if slot is None:
             return "no replica of this partition seems to be alive and fit"
-        answered: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
+        answered: asyncio.Future[PeerResult] = asyncio.get_running_loop().create_future()
         request = RepairPartition(partition, int(timeout_s * BUDGET_SHARE * 1000))
         self._transport.send(slot, request, lambda _, answer: settle(answered, answer))
         name = topology.by_slot[slot].name
@@ -378,7 +378,7 @@ class ClusterNode:
             return f"{name} did not answer in time; what it found differing may be repaired all the same"
         if isinstance(answer, PartitionRepaired):
             return answer
-        return f"{name} {answer.reason}" if isinstance(answer, Unfit) else f"the connection to {name} was lost"
+        return f"{name} {answer.reason}" if isinstance(answer, Unhealthy) else f"the connection to {name} was lost"
 
     # -- what peers ask ----------------------------------------------------------------------------------------
 
@@ -425,7 +425,7 @@ class ClusterNode:
         """Rounds ask whom their topology names; a repair may come to who has dropped the partition since it began."""
         topology = self._topology()
         if topology.is_changed and not topology.keeps(self.slot, self.trees.partition_of(request.key)):
-            respond(token, Unfit("this node holds no replica of the key"))
+            respond(token, Unhealthy("this node holds no replica of the key"))
         else:
             self.replica.handle(request, respond, token)
 
@@ -476,7 +476,7 @@ class ClusterNode:
         return max(floor, seal, self.floors.highest_before_start())
 
     async def _tell_figures(self, respond: Respond, token: int) -> None:
-        respond(token, Stats(await self._figures()) if self._figures else Unfit("nobody measures this node"))
+        respond(token, Stats(await self._figures()) if self._figures else Unhealthy("nobody measures this node"))
 
     async def _scan(self, scan: Scan, respond: Respond, token: int) -> None:
         reason = self.fitness.why_no_reads() if self.fitness.bars else None
@@ -484,9 +484,9 @@ class ClusterNode:
             epoch = self._topology().epoch
             reply = await self.replica.scan(scan)
             if not self._topology().serves(epoch):
-                reply = Unfit("partitions have moved meanwhile")
+                reply = Unhealthy("partitions have moved meanwhile")
             reason = self.fitness.why_no_reads() if self.fitness.bars else None  # rows may have gone meanwhile
-        respond(token, Unfit(reason) if reason is not None else reply)
+        respond(token, Unhealthy(reason) if reason is not None else reply)
 
     def why_refuse(self, slot: int) -> str | None:
         """Why nothing that changes anything is taken from this peer now; None when it is."""
@@ -513,7 +513,7 @@ class ClusterNode:
         """What was promised to this node before is worth nothing now: accepts under it would be refused, and whose
         writes they bear would be told that nobody knows."""
         self.prepared.clear()
-        self._company.came()
+        self._company.note_other_proposer()
 
     def _expired_up_to(self) -> int:
         self._forget_if_replaced()
@@ -554,7 +554,7 @@ class ClusterNode:
         return any(votes(alive.intersection(slots)) >= topology.majority for slots, votes in sets)
 
 
-def version_of(answer: Answer | None) -> int | Literal["unreachable"] | None:
+def version_of(answer: PeerResult | None) -> int | Literal["unreachable"] | None:
     """What `versions` shows of one replica: its origin, None where it holds nothing, or "unreachable"."""
     if isinstance(answer, Held):
         return answer.record.origin if answer.record is not None else None

@@ -20,7 +20,7 @@ from locust.exception import CatchResponseError
 
 from kvstore.backends.arguments import checked
 from kvstore.backends.cluster.requests import JSON, request_of
-from kvstore.backends.store import Terms
+from kvstore.backends.store import CallOptions
 from kvstore.client.background_loop import BackgroundLoop
 from kvstore.client.stores import store_at
 from kvstore.errors import ConditionFailed, KvstoreError, LockHeld, LockLost
@@ -62,7 +62,7 @@ class OverHttp:
         return NOTHING if answer.status == 404 else None
 
     def put(self, name: str, put: Put) -> None:
-        self._ask_for_key(name, put.key, data=put.value, headers=request_of(put, Terms()).headers)
+        self._ask_for_key(name, put.key, data=put.value, headers=request_of(put, CallOptions()).headers)
 
     def delete(self, name: str, key: str) -> None:
         self._ask_for_key(name, key)
@@ -200,5 +200,5 @@ class ThroughClient:
         return await call()
 
 
-def _terms(name: str) -> Terms:
-    return Terms(level_asked(name))
+def _terms(name: str) -> CallOptions:
+    return CallOptions(level_asked(name))

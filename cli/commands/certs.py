@@ -14,7 +14,7 @@ import click
 from kvstore.api.addresses import parse_address, parse_host, parse_members, parse_name
 from kvstore.api.text_values import parts
 from kvstore.cli.common.errors import CommandFailed, ExitCode
-from kvstore.cli.common.global_options import Choices
+from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.options import NewPath, Read, option, output_option_saying
 from kvstore.cli.common.output import note, show_rows
 
@@ -60,7 +60,7 @@ def _members(text: str) -> list[tuple[str, list[str]]]:
 @output_option_saying("How to show what was made.")
 @click.pass_obj
 def certs_command(
-    choices: Choices,
+    choices: CliOptions,
     nodes: Sequence[tuple[str, list[str]]],
     members: Sequence[tuple[str, list[str]]] | None,
     clients: Sequence[str],

@@ -12,10 +12,10 @@ from click.core import ParameterSource
 from msgspec.structs import replace
 
 from kvstore.backends.arguments import checked
-from kvstore.backends.store import TIMEOUT_S, Store, Terms
+from kvstore.backends.store import TIMEOUT_S, CallOptions, Store
 from kvstore.cli.common.connect import with_nodes
 from kvstore.cli.common.errors import CommandFailed, ExitCode
-from kvstore.cli.common.global_options import Choices
+from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.key_requests import (
     ask,
     described,
@@ -52,7 +52,7 @@ def value_file_option(text: str) -> Callable[[Decorated], Decorated]:
     return click.option("--file", metavar="PATH", type=click.Path(dir_okay=False, allow_dash=True), help=text)
 
 
-def _write(choices: Choices, operation: Put | Delete) -> None:
+def _write(choices: CliOptions, operation: Put | Delete) -> None:
     what = f"the {'deletion' if isinstance(operation, Delete) else 'write'} of {visible(operation.key)!r}"
     written = ask(choices, lambda store, terms: store.write(checked(operation), terms), what)
     show_receipt(choices, written.receipt)
@@ -70,7 +70,7 @@ def _write(choices: Choices, operation: Put | Delete) -> None:
 @writing_options
 @click.pass_obj
 def put_command(
-    choices: Choices, /, *, key: str, value: str | None, file: str | None, fence: str | None, **how: Any
+    choices: CliOptions, /, *, key: str, value: str | None, file: str | None, fence: str | None, **how: Any
 ) -> None:
     """Write VALUE at KEY and show the write's receipt. VALUE may be - for stdin or @FILE.
 
@@ -106,7 +106,7 @@ def get_command(
 ) -> None:
     """Write the value of KEY to stdout, byte for byte. -o json shows it with its version and type."""
     path = None if file in {None, "-", "/dev/stdout"} else Path(str(file))
-    choices: Choices = context.obj
+    choices: CliOptions = context.obj
     heed_only_the_flag(choices)
     if path is not None:
         refuse_store(path)
@@ -129,7 +129,7 @@ def get_command(
         write_bytes(found.value)
 
 
-def _from_nodes(choices: Choices, get: Get, terms: Terms) -> tuple[Value | None, dict[str, str]]:
+def _from_nodes(choices: CliOptions, get: Get, terms: CallOptions) -> tuple[Value | None, dict[str, str]]:
     """The value, None where it is no newer, and what only nodes tell of it. Raises CommandFailed for no value."""
     from kvstore.backends.cluster import requests, responses  # noqa: PLC0415 - see cli/opening.py
 
@@ -145,10 +145,10 @@ def _from_nodes(choices: Choices, get: Get, terms: Terms) -> tuple[Value | None,
     return found, {} if modified is None else {"last_modified": modified}
 
 
-def _from_store(choices: Choices, get: Get, terms: Terms) -> Value | None:
+def _from_store(choices: CliOptions, get: Get, terms: CallOptions) -> Value | None:
     """The same of an engine or a file."""
 
-    async def work(store: Store, plain: Terms) -> Value | None:
+    async def work(store: Store, plain: CallOptions) -> Value | None:
         found = await store.read(checked(get), terms)
         if found is None and not (terms.newer_than and await store.exists(get.key, plain)):
             raise no_value(get.key)
@@ -162,7 +162,7 @@ def _from_store(choices: Choices, get: Get, terms: Terms) -> Value | None:
 @file_option
 @asking_options
 @click.pass_obj
-def exists_command(choices: Choices, *, key: str) -> ExitCode:
+def exists_command(choices: CliOptions, *, key: str) -> ExitCode:
     """Say whether KEY has a value, without fetching it: exit code 0, else 3."""
     exists = ask(choices, lambda store, terms: store.exists(key, terms))
     show_fields({"key": key, "exists": exists}, choices.output)
@@ -179,7 +179,13 @@ def exists_command(choices: Choices, *, key: str) -> ExitCode:
 @writing_options
 @click.pass_obj
 def delete_command(
-    choices: Choices, *, key: str | None, prefix: str | None, everything: bool, if_match: str | None, fence: str | None
+    choices: CliOptions,
+    *,
+    key: str | None,
+    prefix: str | None,
+    everything: bool,
+    if_match: str | None,
+    fence: str | None,
 ) -> None:
     """Delete KEY and show the write's receipt, or all keys with a prefix. Deleting what is not there succeeds."""
     if key is not None and prefix is None and not everything:

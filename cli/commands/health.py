@@ -13,7 +13,7 @@ import click
 from kvstore.api.addresses import Address, without_user
 from kvstore.cli.common.connect import for_reading
 from kvstore.cli.common.errors import GIVE_A_TOKEN, ExitCode
-from kvstore.cli.common.global_options import Choices
+from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.options import nodes_options
 from kvstore.cli.common.output import note
 from kvstore.cli.common.signals import run
@@ -29,7 +29,7 @@ _REFUSALS = frozenset({401, 403, 429})
 @click.command("health")
 @nodes_options
 @click.pass_obj
-def health_command(choices: Choices) -> ExitCode:
+def health_command(choices: CliOptions) -> ExitCode:
     """Exit with 0 when every endpoint is ready for requests. Else with 5, and stderr says which is not, and why.
 
     7 where a token is missing or refused. Beside a node that has its settings in the environment or in KVSTORE_CONFIG,
@@ -55,7 +55,7 @@ def health_command(choices: Choices) -> ExitCode:
     return code
 
 
-def _health_of_store(choices: Choices) -> ExitCode:
+def _health_of_store(choices: CliOptions) -> ExitCode:
     from kvstore.cli.common.engines import troubles_of  # noqa: PLC0415 - brings the client
 
     with for_reading(choices) as chosen:
@@ -70,7 +70,7 @@ def _health_of_store(choices: Choices) -> ExitCode:
     return code
 
 
-def _ask(endpoint: str, choices: Choices) -> tuple[int, bytes]:
+def _ask(endpoint: str, choices: CliOptions) -> tuple[int, bytes]:
     url = urlsplit(endpoint)
     own = OwnNode(os.environ)
     given = choices.credentials

@@ -7,7 +7,7 @@ from typing import Any
 import click
 
 from kvstore.backends.arguments import checked
-from kvstore.cli.common.global_options import Choices
+from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.key_requests import (
     ask,
     described,
@@ -31,7 +31,7 @@ _edit_options = together([if_match_option, fence_option, editing_options])
 _ttl_if_new = option("--ttl", type=DURATION, help="A key that this makes expires after this time; others keep theirs.")
 
 
-def _edit(choices: Choices, kind: type[Edit], *, if_match: str | None, fence: str | None, **fields: Any) -> Any:
+def _edit(choices: CliOptions, kind: type[Edit], *, if_match: str | None, fence: str | None, **fields: Any) -> Any:
     edit = checked(kind(if_match=version_of(if_match), fence=fence_for(choices, fence), **fields))
     return ask(choices, lambda store, terms: store.edit(edit, terms), f"the change of {visible(edit.key)!r}")
 
@@ -44,7 +44,7 @@ def _edit(choices: Choices, kind: type[Edit], *, if_match: str | None, fence: st
 @_ttl_if_new
 @_edit_options
 @click.pass_obj
-def incr_command(choices: Choices, /, *, key: str, **how: Any) -> None:
+def incr_command(choices: CliOptions, /, *, key: str, **how: Any) -> None:
     """Add to the whole number at KEY, or to 0, and show the sum."""
     show_number({"key": key}, "value", _edit(choices, Incr, key=key, **how), choices.output)
 
@@ -56,7 +56,7 @@ def incr_command(choices: Choices, /, *, key: str, **how: Any) -> None:
 @option("--content-type", help="Media type of a key that this makes.")
 @_edit_options
 @click.pass_obj
-def append_command(choices: Choices, /, *, value: str, **how: Any) -> None:
+def append_command(choices: CliOptions, /, *, value: str, **how: Any) -> None:
     """Put VALUE behind the value of KEY. VALUE may be - for stdin or @FILE."""
     show_fields(receipt_of_write(_edit(choices, Append, value=value_of(value, None), **how)), choices.output)
 
@@ -66,7 +66,7 @@ def append_command(choices: Choices, /, *, value: str, **how: Any) -> None:
 @option("--ttl", metavar="DURATION", required=True, help="From now on: 30s, 5m, 7d, or never.")
 @_edit_options
 @click.pass_obj
-def touch_command(choices: Choices, /, *, key: str, ttl: str, **how: Any) -> None:
+def touch_command(choices: CliOptions, /, *, key: str, ttl: str, **how: Any) -> None:
     """Give the value of KEY a new time to live. Exit code 3 where there is none."""
     try:
         ttl_s = lifetime_of(ttl)
@@ -85,7 +85,7 @@ def touch_command(choices: Choices, /, *, key: str, ttl: str, **how: Any) -> Non
 @value_options
 @_edit_options
 @click.pass_obj
-def getset_command(choices: Choices, /, *, key: str, value: str, **how: Any) -> None:
+def getset_command(choices: CliOptions, /, *, key: str, value: str, **how: Any) -> None:
     """Write VALUE at KEY, and the value that it replaces to stdout. VALUE may be - for stdin or @FILE.
 
     -o json tells an empty value from none.

@@ -10,8 +10,8 @@ import click
 
 from kvstore.api.limits import LIST_LIMIT_MAX
 from kvstore.backends import prefixes
-from kvstore.backends.store import Store, Terms
-from kvstore.cli.common.global_options import Choices
+from kvstore.backends.store import CallOptions, Store
+from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.key_requests import ask, described, heed_only_the_flag, show_number, show_receipt
 from kvstore.cli.common.options import KEY, Command, asking_options, file_flag, file_option, option, reading_options
 from kvstore.cli.common.output import RowStream, show_fields, visible
@@ -28,12 +28,12 @@ QUIET_S = 0.5
 @file_flag
 @reading_options
 @click.pass_obj
-def list_command(choices: Choices, *, prefix: str, limit: int | None, values: bool) -> None:
+def list_command(choices: CliOptions, *, prefix: str, limit: int | None, values: bool) -> None:
     """Show the keys that start with PREFIX, in byte order. A listing is no snapshot: each page is read anew."""
     heed_only_the_flag(choices)
     columns = ["key", "version", "size", "content_type", "expires_in", *(["value"] if values else [])]
 
-    async def work(store: Store, terms: Terms) -> None:
+    async def work(store: Store, terms: CallOptions) -> None:
         left = limit or sys.maxsize
         after = None
         with RowStream("keys", columns, choices.output) as rows:
@@ -54,14 +54,14 @@ def list_command(choices: Choices, *, prefix: str, limit: int | None, values: bo
 @file_option
 @asking_options
 @click.pass_obj
-def count_command(choices: Choices, *, prefix: str) -> None:
+def count_command(choices: CliOptions, *, prefix: str) -> None:
     """Show how many keys start with PREFIX. No snapshot: they are counted page by page."""
     with _progress("counted") as told:
         count = ask(choices, lambda store, terms: prefixes.count(store, prefix, terms, told))
     show_number({"prefix": prefix}, "count", count, choices.output)
 
 
-def delete_prefix(choices: Choices, prefix: str) -> None:
+def delete_prefix(choices: CliOptions, prefix: str) -> None:
     """Deletes them, and shows how many they were."""
     what = f"the deletion of the keys below {visible(prefix)!r}"
     with _progress("deleted") as told:

@@ -9,7 +9,7 @@ from kvstore.backends.cluster.nodes import Nodes
 from kvstore.cli.common import signals
 from kvstore.cli.common.backup_files import checking, described, failures_told
 from kvstore.cli.common.errors import CommandFailed, ExitCode, in_words
-from kvstore.cli.common.global_options import Choices
+from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.output import note, show_fields
 from kvstore.cli.common.progress import Progress
 from kvstore.cluster.protocol.snapshot_entries import Entry
@@ -23,7 +23,7 @@ UNFINISHED = (
 )
 
 
-def restore_from(choices: Choices, files: Sequence[Path]) -> None:
+def restore_from(choices: CliOptions, files: Sequence[Path]) -> None:
     """Raises CommandFailed, KvstoreError."""
     # a wrong address is told before the long check
     keys = 0
@@ -58,7 +58,7 @@ def restore_from(choices: Choices, files: Sequence[Path]) -> None:
     show_fields({"files": [str(one.path) for one in chain], "moment": moment, "keys": keys}, choices.output)
 
 
-def accept_partial_restore(choices: Choices) -> None:
+def accept_partial_restore(choices: CliOptions) -> None:
     """Make the cluster serve what an interrupted restore has written. Raises KvstoreError."""
 
     async def send() -> bool:

@@ -15,7 +15,7 @@ from kvstore.api.paths import CLUSTER, PLACEMENT, PROGRESS
 from kvstore.cli.commands.cluster.render import is_under_way, standing
 from kvstore.cli.common.connect import with_nodes
 from kvstore.cli.common.errors import ExitCode
-from kvstore.cli.common.global_options import Choices
+from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.options import KEY, Command, choices_options, option
 from kvstore.cli.common.output import note, show_fields, show_rows
 from kvstore.cli.common.progress import Progress
@@ -47,7 +47,7 @@ class Sighting:
 @click.command("status")
 @choices_options
 @click.pass_obj
-def status_command(choices: Choices) -> None:
+def status_command(choices: CliOptions) -> None:
     """Show the members, each asked itself.
 
     Says on stderr who does not answer, who waits to be admitted, how far a change of the members is, whether versions
@@ -220,7 +220,7 @@ def _convergence(overview: Mapping[str, Any]) -> dict[str, Any]:
 @click.argument("key", type=KEY)
 @choices_options
 @click.pass_obj
-def replicas_command(choices: Choices, *, key: str) -> None:
+def replicas_command(choices: CliOptions, *, key: str) -> None:
     """Show who holds KEY. Of each replica its role and its version, and the key's partition."""
     query = {"key": key, "versions": "true"}
     placement: Mapping[str, Any] = with_nodes(choices, lambda nodes: nodes.look(PLACEMENT, query))
@@ -250,7 +250,7 @@ Report = Mapping[str, Any]
 @option("--partition", type=click.IntRange(min=0), metavar="P", help="Only this partition; all when absent.")
 @choices_options
 @click.pass_obj
-def repair_command(choices: Choices, *, partition: int | None) -> int:
+def repair_command(choices: CliOptions, *, partition: int | None) -> int:
     """Compare all replicas now, and bring them together.
 
     Nodes do this by themselves every few seconds; this does it now and says what differed. Exit code 5 when some

@@ -18,7 +18,7 @@ from kvstore.api.durations import duration_text, seconds_of
 from kvstore.api.paths import TOKENS, WHOAMI
 from kvstore.cli.common.connect import with_nodes
 from kvstore.cli.common.errors import CommandFailed, ExitCode, in_words
-from kvstore.cli.common.global_options import Choices
+from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.options import KEY, NewPath, Read, choices_options, nodes_options, option, output_option_saying
 from kvstore.cli.common.output import note, show_fields, show_rows, visible, wants_json
 from kvstore.cli.common.signals import change
@@ -76,7 +76,7 @@ def token_command() -> None:
 @output_option_saying("json for all that is known of it; else the token alone, in a pipe too.")
 @click.pass_obj
 def create_command(
-    choices: Choices, *, name: str, allow: tuple[Grant, ...], expires: float | None, out: Path | None
+    choices: CliOptions, *, name: str, allow: tuple[Grant, ...], expires: float | None, out: Path | None
 ) -> None:
     """Make the token NAME and print it, this once."""
     wish = {"name": name, "allow": list(map(str, allow))}
@@ -101,7 +101,7 @@ def create_command(
     )
 
 
-def _created(choices: Choices, wish: Token) -> dict[str, Any]:
+def _created(choices: CliOptions, wish: Token) -> dict[str, Any]:
     try:
         return _changed(choices, "making the token", "POST", TOKENS, json.dumps(wish).encode())
     except OutcomeUnknown as error:
@@ -131,7 +131,7 @@ def _new_file(path: Path) -> Iterator[TextIO]:
 @token_command.command("list")
 @choices_options
 @click.pass_obj
-def list_command(choices: Choices) -> None:
+def list_command(choices: CliOptions) -> None:
     """Show the names of the tokens, their rights, and when they expire."""
     tokens = with_nodes(choices, lambda nodes: nodes.look(TOKENS, timeout_s=TIMEOUT_S))["tokens"]
     columns = ("name", "allow", "expires_at", "expired", "created_by")
@@ -142,7 +142,7 @@ def list_command(choices: Choices) -> None:
 @click.argument("name", type=Read("name", _name))
 @choices_options
 @click.pass_obj
-def revoke_command(choices: Choices, *, name: str) -> None:
+def revoke_command(choices: CliOptions, *, name: str) -> None:
     """Have every node refuse the token NAME within 5 seconds. Exit code 3 when there is none."""
     gone = _changed(choices, "revoking the token", "DELETE", f"{TOKENS}/{quote(name, safe='')}")
     show_fields({"name": gone["name"], "revoked": True}, choices.output)
@@ -151,7 +151,7 @@ def revoke_command(choices: Choices, *, name: str) -> None:
 @token_command.command("whoami")
 @choices_options
 @click.pass_obj
-def whoami_command(choices: Choices) -> None:
+def whoami_command(choices: CliOptions) -> None:
     """Show the name and the rights of the token in use."""
     token = with_nodes(choices, lambda nodes: nodes.look(WHOAMI))
     if token["name"] is None:
@@ -159,7 +159,7 @@ def whoami_command(choices: Choices) -> None:
     show_fields(_shown(token, choices), choices.output)
 
 
-def _changed(choices: Choices, what: str, method: str, path: str, body: bytes = b"") -> dict[str, Any]:
+def _changed(choices: CliOptions, what: str, method: str, path: str, body: bytes = b"") -> dict[str, Any]:
     from kvstore.backends.cluster.nodes import Request  # noqa: PLC0415
     from kvstore.backends.cluster.responses import read  # noqa: PLC0415 - see cli/opening.py
 
@@ -171,7 +171,7 @@ def _changed(choices: Choices, what: str, method: str, path: str, body: bytes = 
     return with_nodes(choices, work)
 
 
-def _shown(token: Token, choices: Choices) -> Token:
+def _shown(token: Token, choices: CliOptions) -> Token:
     if wants_json(choices.output):
         return token
     expires_at = re.sub(r"\.\d+", "", token["expires_at"] or "never")

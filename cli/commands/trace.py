@@ -17,7 +17,7 @@ from kvstore.backends.arguments import checked
 from kvstore.backends.store import TIMEOUT_S
 from kvstore.cli.common.connect import with_nodes
 from kvstore.cli.common.errors import CommandFailed, ExitCode
-from kvstore.cli.common.global_options import Choices
+from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.key_requests import terms_of
 from kvstore.cli.common.options import KEY, Command, tracing_options
 from kvstore.cli.common.output import show_fields, visible, wants_json
@@ -40,7 +40,7 @@ BAR_MAX = 60
 @click.option("--write", metavar="VALUE", help="Trace a write: this replaces the value. - is stdin, @FILE a file.")
 @tracing_options
 @click.pass_obj
-def trace_command(choices: Choices, /, *, key: str, write: str | None) -> None:
+def trace_command(choices: CliOptions, /, *, key: str, write: str | None) -> None:
     """Read KEY once, and draw the request's way over the nodes with its times.
 
     The first endpoint that answers is asked. A request that fails is drawn too; a key without a value is no failure.

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from kvstore.api.limits import BATCH_BODY_BYTES_MAX
 from kvstore.backends.arguments import checked, checked_comparison
-from kvstore.cli.common.global_options import Choices
+from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.key_requests import ask, described, fence_for, fence_of, fence_option, lifetime_of, version_of
 from kvstore.cli.common.options import Command, editing_options
 from kvstore.cli.common.output import show_rows, visible
@@ -35,7 +35,7 @@ class _Document(msgspec.Struct, forbid_unknown_fields=True):
 @fence_option
 @editing_options
 @click.pass_obj
-def txn_command(choices: Choices, *, source: str, fence: str | None) -> None:
+def txn_command(choices: CliOptions, *, source: str, fence: str | None) -> None:
     """Compare, read and change several keys, all or nothing, as JSON_FILE or stdin says.
 
     \b

@@ -18,7 +18,7 @@ from kvstore.backends.events import Event
 from kvstore.cli.common.child_process import CannotStart, CommandProcess, reap_orphans
 from kvstore.cli.common.connect import store_of
 from kvstore.cli.common.errors import CommandFailed, ExitCode
-from kvstore.cli.common.global_options import Choices
+from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.options import DURATION, Command, option, store_options
 from kvstore.cli.common.output import note, visible, wants_json
 from kvstore.cli.common.signals import run
@@ -38,7 +38,7 @@ GRACE_S = 5.0
 @store_options
 @click.pass_obj
 def watch_command(
-    choices: Choices,
+    choices: CliOptions,
     /,
     *,
     prefix: str,

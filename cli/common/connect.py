@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
-from kvstore.cli.common.global_options import Choices
+from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.signals import run
 from kvstore.errors import NoNodeReachable, ReadTimedOut
 
@@ -21,7 +21,7 @@ if TYPE_CHECKING:  # the client costs a fifth of a second, and `serve` and `--he
 Result = TypeVar("Result")
 
 
-def with_nodes(choices: Choices, work: Callable[[Nodes], Awaitable[Result]]) -> Result:
+def with_nodes(choices: CliOptions, work: Callable[[Nodes], Awaitable[Result]]) -> Result:
     """What `work` returns, run to its end on an event loop of its own. Raises what it raises.
 
     Each node is asked once: a person is told at once what is wrong, and may try again.
@@ -48,7 +48,11 @@ def silence_as_unreachable() -> Iterator[None]:
 
 
 def with_store(
-    choices: Choices, work: Callable[[Store], Awaitable[Result]], *, is_patient: bool = True, only_reads: bool = False
+    choices: CliOptions,
+    work: Callable[[Store], Awaitable[Result]],
+    *,
+    is_patient: bool = True,
+    only_reads: bool = False,
 ) -> Result:
     """The same with a store: nodes, an engine or a file."""
 
@@ -64,7 +68,7 @@ def with_store(
 
 
 @contextmanager
-def for_reading(choices: Choices) -> Iterator[Choices]:
+def for_reading(choices: CliOptions) -> Iterator[CliOptions]:
     """Choices that make no file: in place of one that would be new, an empty one is read, and removed."""
     file = choices.chosen_file()
     if file is None or not _would_be_made(file):
@@ -90,7 +94,7 @@ def _would_be_made(file: str) -> bool:
     return False
 
 
-def store_of(choices: Choices, *, routing: bool = False, **how: Any) -> Store:
+def store_of(choices: CliOptions, *, routing: bool = False, **how: Any) -> Store:
     """The store of these choices, not yet open. how: see store_at(); routing pays for many requests only.
 
     Raises UsageError.

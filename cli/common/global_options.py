@@ -26,7 +26,7 @@ DEFAULT_ENDPOINTS = ",".join(f"http://127.0.0.1:{port}" for port in (7001, 7002,
 
 
 @dataclass
-class Choices:
+class CliOptions:
     """What stands before or after any command: whom to ask, and how to show the answer."""
 
     named: str | Sequence[str] = DEFAULT_ENDPOINTS

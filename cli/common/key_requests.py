@@ -13,10 +13,10 @@ from msgspec import UNSET, UnsetType
 from kvstore.api.durations import seconds_of
 from kvstore.api.paths import value_members
 from kvstore.backends.arguments import idempotency_key_of, maybe
-from kvstore.backends.store import Store, Terms
+from kvstore.backends.store import CallOptions, Store
 from kvstore.cli.common.connect import silence_as_unreachable, with_store
 from kvstore.cli.common.errors import CommandFailed, ExitCode
-from kvstore.cli.common.global_options import Choices
+from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.options import DURATION, option, together
 from kvstore.cli.common.output import note, show_fields, visible
 from kvstore.cli.common.signals import change
@@ -40,10 +40,10 @@ value_options = together(
 )
 
 
-def terms_of(choices: Choices) -> Terms:
+def terms_of(choices: CliOptions) -> CallOptions:
     """Raises BadRequest."""
     idempotency_key = maybe(idempotency_key_of, "--idempotency-key", choices.idempotency_key)
-    return Terms(choices.consistency, choices.r, choices.w, choices.timeout, idempotency_key)
+    return CallOptions(choices.consistency, choices.r, choices.w, choices.timeout, idempotency_key)
 
 
 def version_of(if_match: str | None) -> str | UnsetType:
@@ -56,7 +56,7 @@ def lifetime_of(text: str) -> float | None:
     return None if text == "never" else seconds_of(text)
 
 
-def fence_for(choices: Choices, fence: str | None) -> Fence | None:
+def fence_for(choices: CliOptions, fence: str | None) -> Fence | None:
     """The fence for the nodes or the file that were chosen. Raises UsageError."""
     return fence_of(fence, os.environ if choices.chosen_file() is None else {**os.environ, "KVSTORE_FILE": ""})
 
@@ -90,7 +90,7 @@ def is_meant_for_a_read(consistency: str | None, environment: Mapping[str, str])
     return consistency in (None, "strong") and not environment.get("KVSTORE_FILE")
 
 
-def heed_only_the_flag(choices: Choices) -> None:
+def heed_only_the_flag(choices: CliOptions) -> None:
     """Of put, get, delete and list, which ask nodes while KVSTORE_FILE names the file that keeps locks."""
     if choices.file_from is not ParameterSource.COMMANDLINE:
         choices.file = None
@@ -101,7 +101,7 @@ def heed_only_the_flag(choices: Choices) -> None:
             )
 
 
-def ask(choices: Choices, work: Callable[[Store, Terms], Awaitable[Result]], changes: str = "") -> Result:
+def ask(choices: CliOptions, work: Callable[[Store, CallOptions], Awaitable[Result]], changes: str = "") -> Result:
     """What the work returns. Each node is asked once, unless an answer is lost. changes: what it does, in words."""
     terms = terms_of(choices)
 
@@ -122,7 +122,7 @@ def no_value(key: str) -> CommandFailed:
     return CommandFailed(f"{told}; `kvstore list` shows which keys there are", ExitCode.NOT_FOUND)
 
 
-def show_receipt(choices: Choices, receipt: Receipt | None, expires_in: float | None = None) -> None:
+def show_receipt(choices: CliOptions, receipt: Receipt | None, expires_in: float | None = None) -> None:
     """On stderr, if it is wished."""
     if not choices.receipt:
         return

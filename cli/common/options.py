@@ -15,7 +15,7 @@ from click.core import ParameterSource
 
 from kvstore.api.durations import seconds_of
 from kvstore.cli.common.errors import GIVE_A_TOKEN
-from kvstore.cli.common.global_options import NEARNESS, SEEN_BY_OTHERS, Choices
+from kvstore.cli.common.global_options import NEARNESS, SEEN_BY_OTHERS, CliOptions
 from kvstore.cli.common.output import note
 
 OUTPUTS = ("table", "json")
@@ -93,7 +93,7 @@ def option(*flags: str, **settings: Any) -> Callable[[Decorated], Decorated]:
 def _name_nodes(context: click.Context, _: click.Parameter, value: str | None) -> None:
     """They win over those before the command and over the environment."""
     if value is not None:
-        choices = context.ensure_object(Choices)
+        choices = context.ensure_object(CliOptions)
         choices.named = value
         choices.endpoints_from = ParameterSource.COMMANDLINE
 
@@ -106,7 +106,7 @@ _endpoints_option = click.option(
 def _remember(context: click.Context, parameter: click.Parameter, value: Any) -> None:
     """Keeps the value in Choices, under its own name: commands need no parameter for it."""
     if value is not None:
-        setattr(context.ensure_object(Choices), str(parameter.name), value)
+        setattr(context.ensure_object(CliOptions), str(parameter.name), value)
 
 
 def output_option_saying(text: str) -> Callable[[Decorated], Decorated]:
@@ -135,7 +135,7 @@ class NewPath(click.Path):
 
 def _choose_file(context: click.Context, parameter: click.Parameter, value: str | None) -> None:
     source = context.get_parameter_source(parameter.name or "")
-    choices = context.ensure_object(Choices)
+    choices = context.ensure_object(CliOptions)
     if value is not None and source is not None and NEARNESS[source] >= NEARNESS[choices.file_from]:
         choices.file = value
         choices.file_from = source
@@ -211,7 +211,7 @@ def _credential(flag: str, text: str) -> Callable[[Decorated], Decorated]:
 
     def keep(context: click.Context, _: click.Parameter, value: str | None) -> None:
         if value:
-            context.ensure_object(Choices).files[name] = value
+            context.ensure_object(CliOptions).files[name] = value
 
     return click.option(flag, f"own_{name}", metavar="FILE", expose_value=False, callback=keep, help=text)
 

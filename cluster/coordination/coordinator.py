@@ -19,7 +19,7 @@ from typing import cast
 
 from msgspec.structs import replace
 
-from kvstore.cluster.coordination.driver import Context, Drive, OnOutcome
+from kvstore.cluster.coordination.driver import OnOutcome, ProtocolContext, ProtocolDriver
 from kvstore.cluster.coordination.expiry import is_doubtful, is_expired, settle
 from kvstore.cluster.coordination.granted_fences import GrantedFences
 from kvstore.cluster.coordination.reading.digest_reads import DigestReads
@@ -28,7 +28,7 @@ from kvstore.cluster.coordination.writing.batch import Batch, batch_of_one, tell
 from kvstore.cluster.coordination.writing.forwarding import Forwarding
 from kvstore.cluster.coordination.writing.primary import Primary
 from kvstore.cluster.coordination.writing.weak_writes import WeakWriter
-from kvstore.cluster.membership.health import Bar, Fitness
+from kvstore.cluster.membership.health import HealthFlag, NodeHealth
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.changes import Put, highest_seen
 from kvstore.cluster.model.consistency import Level, fitted
@@ -38,7 +38,7 @@ from kvstore.cluster.model.requests import (
     Fence,
     FencedReadOutcome,
     Found,
-    NoRoom,
+    NoDiskSpace,
     Overloaded,
     ReadOutcome,
     ReadRequest,
@@ -72,9 +72,9 @@ class Coordinator:
 
     def __init__(
         self,
-        context: Context,
+        context: ProtocolContext,
         replica: Replica,
-        fitness: Fitness,
+        fitness: NodeHealth,
         topology: Callable[[], Topology],
         own_slot: int,
         weak_writer: WeakWriter,
@@ -85,7 +85,7 @@ class Coordinator:
         self._fitness = fitness
         self._topology = topology
         self._own_slot = own_slot
-        self._is_readable = context.roster.is_readable
+        self._is_readable = context.peer_health.is_readable
         self._weak_writer = weak_writer
         self._primary = primary
         self._turn = 0
@@ -141,16 +141,16 @@ class Coordinator:
         else:
             self._weak_writer.submit(batch, to_begin, first.level)
 
-    def _why_not_here(self, request: WriteRequest) -> NoRoom | Unavailable | None:
+    def _why_not_here(self, request: WriteRequest) -> NoDiskSpace | Unavailable | None:
         return self.why_not_here(request.needed, needs_room=request.value is not None)
 
-    def why_not_here(self, needed: int, *, needs_room: bool) -> NoRoom | Unavailable | None:
+    def why_not_here(self, needed: int, *, needs_room: bool) -> NoDiskSpace | Unavailable | None:
         """What a client is told whose write must not begin at this node, while others may take it."""
-        is_stuck = bool(self._fitness.bars & Bar.STUCK)
+        is_stuck = bool(self._fitness.bars & HealthFlag.STUCK)
         why = self._fitness.why
-        if (needs_room or is_stuck) and (reason := why(Bar.READ_ONLY)) is not None:
-            return NoRoom(reason)
-        if (reason := why(Bar.STUCK) or why(Bar.BAD_CLOCK)) is not None:
+        if (needs_room or is_stuck) and (reason := why(HealthFlag.READ_ONLY)) is not None:
+            return NoDiskSpace(reason)
+        if (reason := why(HealthFlag.STUCK) or why(HealthFlag.BAD_CLOCK)) is not None:
             return Unavailable(needed, 0, (), reason)
         return None
 
@@ -186,7 +186,7 @@ class Coordinator:
     ) -> int | Unavailable:
         """Who is to propose a change of a key with these replicas, by whether it needs room on their disks; or why
         nobody is: too few of them seem able to take it."""
-        alive = self._context.roster.writable(*kind)
+        alive = self._context.peer_health.writable(*kind)
         willing = [slot for slot in alive if slot not in refused_by] if refused_by else alive
         if willing and (len(alive) >= needed or len(alive) == len(kind[0])):  # N may have fallen since it was asked
             return willing[0]
@@ -386,7 +386,7 @@ class _Reading:
         else:
             at_once = alive if request.level is Level.EVENTUAL and coordinator._own_slot not in alive else first
             self._read = WeakRead(key, needed=needed, first=at_once, votes=votes)
-        Drive(
+        ProtocolDriver(
             context, key, self._read.run(), self._slots, self.deadline_s, self._ended, self._expired, topology
         ).start()
 

@@ -14,18 +14,18 @@ from random import Random
 from typing import Any
 
 from kvstore.cluster.link.transport import Transport
-from kvstore.cluster.membership.health import Roster
+from kvstore.cluster.membership.health import PeerHealth
 from kvstore.cluster.membership.topology import Topology
-from kvstore.cluster.protocol.messages import Answer, Change, Outcome, Read, Refused, Request, UnderEpoch
-from kvstore.cluster.protocol.quorum import Quorum, Verdict, Votes, quorum_of
-from kvstore.cluster.protocol.steps import Answers, Ask, Pause, Propose, Step
+from kvstore.cluster.protocol.messages import Change, Outcome, PeerResult, Read, Refused, Request, UnderEpoch
+from kvstore.cluster.protocol.quorum import Quorum, VoteResult, Votes, quorum_of
+from kvstore.cluster.protocol.steps import Pause, Propose, Replies, SendRequest, Step
 from kvstore.cluster.runtime.ballot_clock import BallotClock
 from kvstore.cluster.runtime.clock import Clock
 from kvstore.cluster.runtime.tasks import safely
 
 SWEEP_S = 0.02
 """How often deadlines are looked at, and so how exactly they are kept."""
-PATIENCE_S = 0.1
+SLOW_REPLICA_S = 0.1
 """When a conversation stops waiting for a slow replica: far above a healthy answer, far below a timeout. Doubled each
 time, for a late answer to an old round is not heard: on a slow network no round would ever hear enough."""
 BUDGET_SHARE = 0.95
@@ -35,10 +35,10 @@ BACKOFF_S_MAX = 0.25
 """Pause before another attempt, doubled each time, with jitter, so that two proposers don't duel for ever."""
 
 
-class Watched:
+class HasDeadline:
     """What the sweeper looks after."""
 
-    deadline_s = patience_s = float("inf")
+    deadline_s = slow_after_s = float("inf")
     epoch = float("inf")
     """Under which it asks replicas, if it does."""
 
@@ -46,48 +46,48 @@ class Watched:
         """The deadline has passed. Who sets itself a later one is watched on."""
         raise NotImplementedError
 
-    def hurry(self) -> None:
+    def on_slow_replicas(self) -> None:
         """It has waited long enough for the slow ones: called at each sweep while patience_s is past."""
 
 
-class Sweeper:
+class DeadlineTimer:
     """Calls each conversation that is overdue or that has waited long enough. Sweeps only while there are any."""
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
-        self._watched: dict[Watched, None] = {}
+        self._items: dict[HasDeadline, None] = {}
         self._is_sweeping = False
 
     def __len__(self) -> int:
-        return len(self._watched)
+        return len(self._items)
 
-    def __iter__(self) -> Iterator[Watched]:
-        return iter(self._watched)
+    def __iter__(self) -> Iterator[HasDeadline]:
+        return iter(self._items)
 
-    def add(self, item: Watched) -> None:
+    def add(self, item: HasDeadline) -> None:
         """From now on its `deadline_s` and `patience_s` are watched."""
-        self._watched[item] = None
+        self._items[item] = None
         if not self._is_sweeping:
             self._is_sweeping = True
             asyncio.get_running_loop().call_later(SWEEP_S, self._sweep)
 
-    def discard(self, item: Watched) -> None:
+    def discard(self, item: HasDeadline) -> None:
         """It is over."""
-        self._watched.pop(item, None)
+        self._items.pop(item, None)
 
     def _sweep(self) -> None:
         now_s = self._clock.monotonic_s()
-        for item in list(self._watched):
-            if item not in self._watched:
+        for item in list(self._items):
+            if item not in self._items:
                 continue  # whoever was called before it has ended it, or has it begun: its time is not up
             if now_s >= item.deadline_s:
                 self.discard(item)
                 safely(item.expire, now_s)
                 if now_s < item.deadline_s < float("inf"):
-                    self._watched[item] = None
-            elif now_s >= item.patience_s:
-                safely(item.hurry)
-        self._is_sweeping = bool(self._watched)
+                    self._items[item] = None
+            elif now_s >= item.slow_after_s:
+                safely(item.on_slow_replicas)
+        self._is_sweeping = bool(self._items)
         if self._is_sweeping:
             asyncio.get_running_loop().call_later(SWEEP_S, self._sweep)
 
@@ -97,18 +97,18 @@ Submit = Callable[[bytes, Change, int, float, OnOutcome], None]
 """(key, change, needed, deadline_s, on_outcome): lets the key's primary propose the change; see coordinator.py."""
 
 
-class Context:
+class ProtocolContext:
     """What every conversation of a node needs."""
 
     def __init__(
-        self, transport: Transport, ballots: BallotClock, clock: Clock, random: Random, roster: Roster
+        self, transport: Transport, ballots: BallotClock, clock: Clock, random: Random, peer_health: PeerHealth
     ) -> None:
         self.transport = transport
         self.ballots = ballots
         self.clock = clock
         self.random = random
-        self.roster = roster
-        self.sweeper = Sweeper(clock)
+        self.peer_health = peer_health
+        self.sweeper = DeadlineTimer(clock)
         self.submit: Submit = _nobody_proposes
         """Set once the coordinator is there."""
         self.epoch = 0
@@ -123,14 +123,14 @@ def _nobody_proposes(key: bytes, change: Change, needed: int, deadline_s: float,
     raise AssertionError("the node is not put together yet")
 
 
-class Drive(Watched):
+class ProtocolDriver(HasDeadline):
     """One conversation about a key with the replicas in `slots`."""
 
     def __init__(
         self,
-        context: Context,
+        context: ProtocolContext,
         key: bytes,
-        steps: Generator[Step, Answers, Any],
+        steps: Generator[Step, Replies, Any],
         slots: tuple[int, ...],
         deadline_s: float,
         on_end: Callable[[Any], None],
@@ -151,7 +151,7 @@ class Drive(Watched):
         self._steps = steps
         self._slots = slots
         self.deadline_s = deadline_s
-        self._wait_s = PATIENCE_S
+        self._wait_s = SLOW_REPLICA_S
         self._on_end = on_end
         self._on_expire = on_expire
         self._round: _Round | None = None
@@ -161,17 +161,17 @@ class Drive(Watched):
         self._context.sweeper.add(self)
         self.advance(None)
 
-    def advance(self, answers: Answers | Outcome | None) -> None:
+    def advance(self, answers: Replies | Outcome | None) -> None:
         """Resumes the generator with what its last step brought."""
         self._round = None
-        self.patience_s = float("inf")
+        self.slow_after_s = float("inf")
         try:
             step = self._steps.send(answers)  # type: ignore[arg-type]  # None the first time, an outcome after Propose
         except StopIteration as end:
             self._context.sweeper.discard(self)
             self._on_end(end.value)
             return
-        if type(step) is Ask:
+        if type(step) is SendRequest:
             self._ask(step)
         elif type(step) is Pause:
             self._pause(step)
@@ -190,17 +190,17 @@ class Drive(Watched):
     def _is_over(self) -> bool:
         return self.deadline_s == float("-inf")
 
-    def hurry(self) -> None:
+    def on_slow_replicas(self) -> None:
         """Goes on without the slow replicas, if enough have answered to make that useful."""
         round_ = self._round
         if round_ is None:
             return
-        enough = round_.quorum.verdict is Verdict.ACHIEVED
+        enough = round_.quorum.verdict is VoteResult.ACHIEVED
         if round_.ask.hedge or (round_.ask.linger and enough):
             self._wait_s *= 2
             self.advance(round_.answers)
 
-    def _ask(self, ask: Ask) -> None:
+    def _ask(self, ask: SendRequest) -> None:
         context = self._context
         if self._is_over:
             return
@@ -213,7 +213,7 @@ class Drive(Watched):
         slots = ask.slots or self._slots
         self._round = round_ = _Round(self, ask, quorum_of(ask.needed, slots, self._votes))
         if ask.hedge or ask.linger:
-            self.patience_s = context.clock.monotonic_s() + self._wait_s
+            self.slow_after_s = context.clock.monotonic_s() + self._wait_s
         for slot in slots:
             request = ask.request
             if slot == ask.value_from:
@@ -238,15 +238,15 @@ class Drive(Watched):
 class _Round:
     """The answers to one Ask."""
 
-    def __init__(self, drive: Drive, ask: Ask, quorum: Quorum) -> None:
+    def __init__(self, drive: ProtocolDriver, ask: SendRequest, quorum: Quorum) -> None:
         self.drive = drive
         self.ask = ask
         self.grant = ask.request.grant
         self.grants = ask.grants
         self.quorum = quorum
-        self.answers: Answers = []
+        self.answers: Replies = []
 
-    def on_answer(self, slot: int, answer: Answer) -> None:
+    def on_answer(self, slot: int, answer: PeerResult) -> None:
         """Counts it; resumes the conversation once the vote is decided."""
         if type(answer) is Refused:  # late or not: the clock absorbs every ballot that it is told
             self.drive._context.ballots.absorb(answer.highest)
@@ -255,9 +255,9 @@ class _Round:
         self.answers.append((slot, answer))
         is_granted = type(answer) is self.grant if self.grants is None else self.grants(answer)
         verdict = self.quorum.add(is_granted, slot)
-        if verdict is Verdict.PENDING:
+        if verdict is VoteResult.PENDING:
             return
-        waits = self.ask.linger if verdict is Verdict.ACHIEVED else self.ask.hear_out
+        waits = self.ask.linger if verdict is VoteResult.ACHIEVED else self.ask.hear_out
         if waits and self.quorum.outstanding:
             return
         self.drive.advance(self.answers)

@@ -26,10 +26,10 @@ from functools import partial
 
 import structlog
 
-from kvstore.cluster.coordination.driver import Context
+from kvstore.cluster.coordination.driver import ProtocolContext
 from kvstore.cluster.coordination.pending_versions import OldestOrigins
 from kvstore.cluster.membership.topology import Topology
-from kvstore.cluster.protocol.messages import Accept, Accepted, Answer, Refused
+from kvstore.cluster.protocol.messages import Accept, Accepted, PeerResult, Refused
 from kvstore.cluster.protocol.weak_write import is_taken
 from kvstore.cluster.runtime.tasks import Tasks, safely, settle
 from kvstore.storage.ballot import NONE, unix_ms_of
@@ -80,7 +80,7 @@ class Hints:
 
     def __init__(
         self,
-        context: Context,
+        context: ProtocolContext,
         engine: Engine,
         commits: GroupCommit,
         tasks: Tasks,
@@ -243,7 +243,7 @@ class Hints:
             await asyncio.sleep(INTERVAL_S)
 
     def _is_there(self, slot: int) -> bool:
-        return slot == MERGED or self._context.roster.is_writable(slot)
+        return slot == MERGED or self._context.peer_health.is_writable(slot)
 
     async def _replay(self, slot: int) -> None:
         """One pass over what waits for a target."""
@@ -293,7 +293,7 @@ class Hints:
         _, silent = await asyncio.wait(answered, timeout=ANSWER_S)
         return not silent and any(one.result() for one in answered)
 
-    def _answered(self, answered: asyncio.Future[bool], number: int, hint: Hint, slot: int, answer: Answer) -> None:
+    def _answered(self, answered: asyncio.Future[bool], number: int, hint: Hint, slot: int, answer: PeerResult) -> None:
         """answered: is told whether the target needs the hint no longer. It may come late, and counts all the same."""
         is_taken_now = type(answer) is Accepted or is_taken(answer, hint.record)
         if is_taken_now:
@@ -328,7 +328,7 @@ class Hints:
             return
         if kept.is_sole:
             self._let_go(number, kept)
-        if not any(map(self._context.roster.is_writable, kept.targets)):  # else it is gone in a moment
+        if not any(map(self._context.peer_health.is_writable, kept.targets)):  # else it is gone in a moment
             self._commits.hint(number, Hint(hint.key, hint.record, kept.targets, False))
 
     # -- what others ask ---------------------------------------------------------------------------------------------

@@ -1,4 +1,4 @@
-"""Parts: the node's parts that repair works on, under one name."""
+"""The components of a node that the features above the coordinator share."""
 
 from __future__ import annotations
 
@@ -7,43 +7,51 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 
-from kvstore.cluster.coordination.driver import Context
-from kvstore.cluster.membership.health import Fitness
+from kvstore.cluster.coordination.driver import ProtocolContext
+from kvstore.cluster.membership.health import NodeHealth
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.replica.hash_trees import HashTrees
 from kvstore.cluster.replica.replica import Replica
-from kvstore.cluster.replica.watermarks import PartitionMarks
+from kvstore.cluster.replica.watermarks import PartitionWatermarks
 from kvstore.cluster.runtime.tasks import Tasks, settle
 from kvstore.storage.engine import Engine
 from kvstore.storage.group_commit import GroupCommit
 
 
 @dataclass(frozen=True, slots=True)
-class Parts:
-    """One node's."""
+class NodeServices:
+    """Gives repair, recovery, rebalancing, snapshots, watches and transactions access to the shared components of their
+    node. A second sentence makes this line long.
+    """
 
-    context: Context
+    context: ProtocolContext
     replica: Replica
     engine: Engine
     commits: GroupCommit
-    marks: PartitionMarks
+    watermarks: PartitionWatermarks
     trees: HashTrees
-    fitness: Fitness
+    health: NodeHealth
     tasks: Tasks
     topology: Callable[[], Topology]
     slot: int
+    """The id of this node."""
 
-    def holds(self, partition: int) -> bool:
+    def holds_partition(self, partition: int) -> bool:
         """Whether this node has a replica of the partition; False for one that is not there."""
         sets = self.topology().replica_slots
         return 0 <= partition < len(sets) and self.slot in sets[partition]
 
-    def why_no_replica(self, partition: int) -> str | None:
+    def no_replica_reason(self, partition: int) -> str | None:
         """That it has none, in words; None where it has one."""
-        return None if self.holds(partition) else f"this node holds no replica of partition {partition}"
+        return None if self.holds_partition(partition) else f"this node holds no replica of partition {partition}"
 
-    def others(self, partition: int) -> tuple[int, ...]:
-        """The other replicas of a partition."""
+    def other_replicas(self, partition: int) -> tuple[int, ...]:
+        """Return the node ids of the partition's other replicas.
+
+        Args:
+            partition: Something long that has to be wrapped because it goes on and on beyond the limit of one hundred
+                and twenty columns.
+        """
         return tuple(slot for slot in self.topology().replica_slots[partition] if slot != self.slot)
 
     async def ballots_durable(self) -> None:

@@ -56,7 +56,7 @@ from kvstore.cluster.link.resolver import resolve
 from kvstore.cluster.link.span_recorder import Wait
 from kvstore.cluster.link.tls import FIRST_BYTES, Accepted, TlsFailed, TlsLayer, connect
 from kvstore.cluster.membership.topology import Member, Topology, encode_topology
-from kvstore.cluster.protocol.messages import Answer, Lost, Reply, Request, WrongEpoch, has_more
+from kvstore.cluster.protocol.messages import NoReply, PeerReply, PeerResult, Request, WrongEpoch, has_more
 from kvstore.cluster.runtime.tasks import safely
 
 IN_FLIGHT_MAX = 20_000
@@ -85,10 +85,10 @@ UNREAD_BYTES_MAX = 256 * 1024 * 1024
 DRIFT_PER_MILLION_MAX = 1_000
 """How much faster one machine's clock may run than another's; quartz does 50."""
 
-OnAnswer = Callable[[int, Answer], None]
+OnAnswer = Callable[[int, PeerResult], None]
 """Called with the peer's slot and what came: see Transport."""
-LOST_UNSENT = Lost(sent=False)
-LOST_SENT = Lost(sent=True)
+LOST_UNSENT = NoReply(sent=False)
+LOST_SENT = NoReply(sent=True)
 Decided = Callable[[str | None], None]
 """To be called with the reason to refuse a peer, or None."""
 RENEWED = "another connection has taken its place"
@@ -463,7 +463,7 @@ class _Incoming(FramedConnection):
         self._is_ready = False
         self._heard_s = 0.0
         self._fastest_ms: tuple[int, int] | None = None  # the smallest difference, and when it was seen
-        self._outbox: Outbox[Reply] = Outbox(self._send)
+        self._outbox: Outbox[PeerReply] = Outbox(self._send)
         self._deadline: asyncio.TimerHandle | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -579,11 +579,11 @@ class _Incoming(FramedConnection):
         else:
             self.fail(f"nothing was heard for {HALF_OPEN_S_MAX:.0f} s")
 
-    def respond(self, number: int, reply: Reply) -> None:
+    def respond(self, number: int, reply: PeerReply) -> None:
         """Queues the reply to the request of that number."""
         self._outbox.put(number, reply, size_of(reply))
 
-    def _send(self, items: list[tuple[int, Reply]]) -> None:
+    def _send(self, items: list[tuple[int, PeerReply]]) -> None:
         home = self._home
         boot, commit_sequence = home.mark()
         self.send_frame(encode(Replies(home.topology().epoch, items, boot, commit_sequence, home.clock.monotonic_s())))

@@ -22,7 +22,7 @@ from kvstore.cluster.link.tls import Tls, TlsLayer
 from kvstore.cluster.membership.topology import Member, Topology, decode_topology, encode_topology
 from kvstore.cluster.model.changes import Merge
 from kvstore.cluster.model.operations import Edit, Edited
-from kvstore.cluster.protocol.intents import Decide, Lock
+from kvstore.cluster.protocol.intents import CommitOrAbort, WriteIntent
 from kvstore.cluster.protocol.messages import (
     Accept,
     DigestRead,
@@ -30,15 +30,15 @@ from kvstore.cluster.protocol.messages import (
     Forwarded,
     ForwardMany,
     Held,
+    PeerReply,
     PrepareMany,
     Promised,
-    Reply,
     Request,
     Respond,
     Scanned,
     Settled,
     UnderEpoch,
-    Unfit,
+    Unhealthy,
     WrongEpoch,
     is_harmless,
     may_be_behind,
@@ -85,7 +85,7 @@ class Replies(msgspec.Struct, frozen=True, array_like=True):
     """Replies by the numbers of their requests, from the side that listened."""
 
     epoch: int
-    items: list[tuple[int, Reply]]
+    items: list[tuple[int, PeerReply]]
     boot: int = 0
     """The run of the sender's process (membership/peer_memory.py)."""
     commit_sequence: int = 0
@@ -100,7 +100,7 @@ decode_requests = msgspec.msgpack.Decoder(Requests).decode
 decode_replies = msgspec.msgpack.Decoder(Replies).decode
 
 
-def size_of(message: Request | Reply) -> int:
+def size_of(message: Request | PeerReply) -> int:
     """About how many bytes the message takes."""
     extra = _EXTRA_BYTES.get(type(message))
     return MESSAGE_OVERHEAD_BYTES if extra is None else MESSAGE_OVERHEAD_BYTES + extra(message)
@@ -112,7 +112,7 @@ def _value_bytes(bearer: Accept | Held | Promised | Settled | Merge) -> int:
 
 def _change_bytes(forward: Forward) -> int:
     change = forward.change
-    if isinstance(change, Edit | Lock | Decide):
+    if isinstance(change, Edit | WriteIntent | CommitOrAbort):
         return len(encode(change))
     return _value_bytes(change) if isinstance(change, Merge) else len(getattr(change, "value", None) or b"")
 
@@ -127,7 +127,7 @@ _EXTRA_BYTES: dict[type, Callable[[Any], int]] = {
     Promised: _value_bytes,
     Forwarded: lambda forwarded: size_of(forwarded.outcome) - MESSAGE_OVERHEAD_BYTES,
     Settled: _value_bytes,
-    Edited: lambda edited: len(edited.told.value) if edited.told else 0,
+    Edited: lambda edited: len(edited.returned_value.value) if edited.returned_value else 0,
     Scanned: lambda _: SCAN_VALUE_BYTES_MAX,
     CutPage: lambda _: SCAN_VALUE_BYTES_MAX,
     WrongEpoch: lambda refusal: len(refusal.topology),
@@ -185,7 +185,7 @@ class Home:
                 respond(number, WrongEpoch(topology.epoch, b"" if is_told else encode_topology(topology)))
                 is_told = True
             elif reason is not None and not is_harmless(request):
-                respond(number, Unfit(reason))
+                respond(number, Unhealthy(reason))
             else:
                 safely(self.on_request, request, age_ms, respond, number)
 

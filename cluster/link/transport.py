@@ -15,7 +15,7 @@ from kvstore.cluster.link.frames import Home, encode
 from kvstore.cluster.link.handshake import Identity, Proof, why_turned_away
 from kvstore.cluster.membership.failure_detector import HEARTBEAT_INTERVAL_S, FailureDetector
 from kvstore.cluster.membership.topology import Topology
-from kvstore.cluster.protocol.messages import MOVING_PROTOCOL, AcceptMany, Answer, Lost, Request
+from kvstore.cluster.protocol.messages import MOVING_PROTOCOL, AcceptMany, NoReply, PeerResult, Request
 from kvstore.cluster.runtime.tasks import Tasks, settle
 
 KEPT_BYTES_MAX = 128 * 1024
@@ -39,15 +39,15 @@ class Transport(Protocol):
         """Whether the node seems worth sending to. Advice, never safety."""
 
 
-async def ask(transport: Transport, slot: int, request: Request, timeout_s: float) -> Answer:
+async def ask(transport: Transport, slot: int, request: Request, timeout_s: float) -> PeerResult:
     """The answer to one request; Lost where none comes in time."""
-    answered: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
+    answered: asyncio.Future[PeerResult] = asyncio.get_running_loop().create_future()
     transport.send(slot, request, lambda _, answer: settle(answered, answer))
     try:
         async with asyncio.timeout(timeout_s):
             return await answered
     except TimeoutError:
-        return Lost(sent=True)
+        return NoReply(sent=True)
 
 
 class PeerTransport:

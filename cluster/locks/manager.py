@@ -54,7 +54,7 @@ from kvstore.cluster.protocol.lock_messages import (
     LockWithdraw,
     Waiting,
 )
-from kvstore.cluster.protocol.messages import Answer, Lost, Respond
+from kvstore.cluster.protocol.messages import NoReply, PeerResult, Respond
 from kvstore.cluster.runtime.clock import Clock
 from kvstore.cluster.runtime.tasks import Tasks, settle
 from kvstore.storage.keyspace import partition_of
@@ -188,7 +188,7 @@ class Keeper:
         transport = self._context.transport
         asked = {member.slot for member in self._topology().members if transport.is_alive(member.slot)}
 
-        def answered(slot: int, answer: Answer) -> None:
+        def answered(slot: int, answer: PeerResult) -> None:
             if isinstance(answer, LockMustered):
                 for waiting in answer.waiting:
                     self._keep(waiting.key).add(waiting)
@@ -212,11 +212,11 @@ class Keeper:
         offer = LockOffer(waiting.number, granted(grant, waiting.wish))
         self._context.transport.send(waiting.slot, offer, partial(self._offered, waiting, grant))
 
-    def _offered(self, waiting: Waiting, grant: Grant, slot: int, answer: Answer) -> None:
+    def _offered(self, waiting: Waiting, grant: Grant, slot: int, answer: PeerResult) -> None:
         is_told = answer.yes if isinstance(answer, LockAnswered) else None
         if is_told:
             return
-        if is_told is None and (grant.renewals or (isinstance(answer, Lost) and answer.sent)):
+        if is_told is None and (grant.renewals or (isinstance(answer, NoReply) and answer.sent)):
             # Its client may have been told: by this offer or, where the grant was found and not made, by another
             # keeper's, before its desk died. If not, its desk announces it again, and is offered the same grant.
             log.info("a lock is granted, and nobody knows whether its holder was told", slot=slot)

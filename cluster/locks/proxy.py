@@ -18,9 +18,9 @@ from collections import OrderedDict, defaultdict
 from collections.abc import Callable
 from functools import partial
 
-from kvstore.cluster.coordination.driver import BUDGET_SHARE, Context
+from kvstore.cluster.coordination.driver import BUDGET_SHARE, ProtocolContext
 from kvstore.cluster.locks.wait_queue import STAMPS_PER_MS
-from kvstore.cluster.membership.health import Bar
+from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.locks.outcomes import (
     AcquireOutcome,
@@ -50,7 +50,7 @@ from kvstore.cluster.protocol.lock_messages import (
     LockWithdraw,
     Waiting,
 )
-from kvstore.cluster.protocol.messages import Answer, Lost, Respond
+from kvstore.cluster.protocol.messages import NoReply, PeerResult, Respond
 from kvstore.cluster.runtime.tasks import Tasks, settle, watched
 from kvstore.storage.keyspace import partition_of
 
@@ -97,7 +97,7 @@ class _Waiter:
 class LockDesk:
     """Who waits for locks at this node, and the steps that its clients ask for."""
 
-    def __init__(self, context: Context, topology: Callable[[], Topology], own_slot: int, tasks: Tasks) -> None:
+    def __init__(self, context: ProtocolContext, topology: Callable[[], Topology], own_slot: int, tasks: Tasks) -> None:
         self._context = context
         self._topology = topology
         self._own_slot = own_slot
@@ -230,13 +230,13 @@ class LockDesk:
             acquire = LockAcquire(waiter.waiting, waiter.waits, int(budget_s * BUDGET_SHARE * 1000))
             self._context.transport.send(waiter.keeper, acquire, answered)
 
-        def answered(slot: int, answer: Answer) -> None:
+        def answered(slot: int, answer: PeerResult) -> None:
             if isinstance(answer, LockEnded):
                 if waiter.asked == this or isinstance(answer.outcome, LockGranted):
                     self._answered(waiter, answer.outcome)
             elif waiter.asked != this:
                 return
-            elif not isinstance(answer, Lost) or not answer.sent:
+            elif not isinstance(answer, NoReply) or not answer.sent:
                 offer()
             elif not waiter.waits:  # else whoever becomes the keeper is told of it
                 waiter.end(Unknown(self._topology().majority, 0, (), None))
@@ -277,7 +277,7 @@ class LockDesk:
     def _keepers(self, key: bytes) -> list[int] | Unavailable:
         """Whom to ask, in this order; why there is no use in asking."""
         topology = self._topology()
-        alive = self._context.roster.writable(topology.replicas_of(key), needs_room=False)
+        alive = self._context.peer_health.writable(topology.replicas_of(key), needs_room=False)
         if len(alive) < topology.majority:
             return Unavailable(topology.majority, len(alive), topology.names(alive))
         return alive
@@ -304,26 +304,26 @@ class LockDesk:
                 if isinstance(outcome, LockLost) and is_release and may_be_done:
                     break  # by the one that was asked before, or the token never held it
                 return outcome
-            may_be_done = may_be_done or (isinstance(answer, Lost) and answer.sent)
+            may_be_done = may_be_done or (isinstance(answer, NoReply) and answer.sent)
         return Unknown(majority, 0, (), None) if may_be_done else Unavailable(majority, 0, ())
 
-    async def _answer(self, slot: int, step: LockStep, deadline_s: float) -> Answer:
+    async def _answer(self, slot: int, step: LockStep, deadline_s: float) -> PeerResult:
         """What comes from that node, until the deadline, or until it seems to have died."""
-        answered: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
+        answered: asyncio.Future[PeerResult] = asyncio.get_running_loop().create_future()
         self._context.transport.send(slot, step, lambda _, answer: settle(answered, answer))
 
         def look() -> float:
             left_s = deadline_s - self._clock.monotonic_s()
             if left_s <= 0 or not self._is_there(slot):
-                settle(answered, Lost(sent=True))
+                settle(answered, NoReply(sent=True))
             return min(left_s, TICK_S)
 
         return await watched(answered, min(deadline_s - self._clock.monotonic_s(), TICK_S), look)
 
     def _is_there(self, slot: int) -> bool:
         """One that stops still answers what it was asked."""
-        roster = self._context.roster
-        is_finishing = roster.bars.get(slot) == Bar.LEAVING and roster.is_readable(slot)
+        roster = self._context.peer_health
+        is_finishing = roster.bars.get(slot) == HealthFlag.LEAVING and roster.is_readable(slot)
         return is_finishing or roster.is_writable(slot, needs_room=False)
 
     def _give_back(self, key: bytes, token: bytes) -> None:
@@ -377,7 +377,7 @@ class LockDesk:
         for waiter in self._waiters.values():
             key = waiter.waiting.key
             if key not in keepers:
-                keepers[key] = self._context.roster.primary_of(topology.replicas_of(key))
+                keepers[key] = self._context.peer_health.primary_of(topology.replicas_of(key))
             keeper = keepers[key]
             if keeper is not None and (keeper != waiter.keeper or now_s - waiter.announced_s >= ANNOUNCE_S):
                 waiter.keeper = keeper
@@ -389,7 +389,7 @@ class LockDesk:
                 message = LockWaiting([waiter.waiting for waiter in some])
                 self._context.transport.send(keeper, message, partial(self._noted, some))
 
-    def _noted(self, waiters: list[_Waiter], slot: int, answer: Answer) -> None:
+    def _noted(self, waiters: list[_Waiter], slot: int, answer: PeerResult) -> None:
         if isinstance(answer, LockNoted):
             for number, stamp in answer.stamps:
                 waiter = self._waiters.get(number)
@@ -400,5 +400,5 @@ class LockDesk:
                 waiter.keeper = -1  # it is told again at the next look
 
 
-def _ignore(slot: int, answer: Answer) -> None:
+def _ignore(slot: int, answer: PeerResult) -> None:
     """Nothing follows from it."""

@@ -11,7 +11,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 
-from kvstore.cluster.coordination.driver import Context
+from kvstore.cluster.coordination.driver import ProtocolContext
 from kvstore.cluster.coordination.writing.batch import batch_of_one
 from kvstore.cluster.coordination.writing.primary import Primary
 from kvstore.cluster.membership.topology import Topology
@@ -47,7 +47,7 @@ class ReplicatedRegisters:
 
     def __init__(
         self,
-        context: Context,
+        context: ProtocolContext,
         primary: Primary,
         topology: Callable[[], Topology],
         own_slot: int,
@@ -77,7 +77,7 @@ class ReplicatedRegisters:
 
     def leads(self, slots: Sequence[int]) -> bool:
         """The same of a replica set."""
-        return not self.has_retired and self.context.roster.primary_of(slots) == self._own_slot
+        return not self.has_retired and self.context.peer_health.primary_of(slots) == self._own_slot
 
 
 class ReplicatedRegister:

@@ -9,7 +9,7 @@ import asyncio
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Sequence
 
-from kvstore.cluster.coordination.driver import Context
+from kvstore.cluster.coordination.driver import ProtocolContext
 from kvstore.cluster.coordination.writing.primary import Primary
 from kvstore.cluster.link.transport import ask
 from kvstore.cluster.locks.manager import Keeper
@@ -32,7 +32,7 @@ from kvstore.cluster.model.requests import (
     Unavailable,
 )
 from kvstore.cluster.protocol.lock_messages import LockAcquire, LockLook, LockRequest, LocksLooked, LockStep
-from kvstore.cluster.protocol.messages import Respond, Unfit
+from kvstore.cluster.protocol.messages import Respond, Unhealthy
 from kvstore.cluster.runtime.tasks import Tasks
 
 LOOK_S = 0.5
@@ -50,7 +50,7 @@ class ClusterLocks:
 
     def __init__(
         self,
-        context: Context,
+        context: ProtocolContext,
         primary: Primary,
         topology: Callable[[], Topology],
         own_slot: int,
@@ -74,9 +74,9 @@ class ClusterLocks:
         if why_unfit is None and isinstance(request, LockAcquire | LockStep):
             key = request.key if isinstance(request, LockStep) else request.waiting.key
             topology = self._topology()
-            why_unfit = self._context.roster.why_cut_off(topology.replicas_of(key), topology.majority)
+            why_unfit = self._context.peer_health.why_cut_off(topology.replicas_of(key), topology.majority)
         if why_unfit is not None:
-            respond(token, Unfit(why_unfit))
+            respond(token, Unhealthy(why_unfit))
         else:
             self.keeper.handle(request, age_ms, respond, token)
 
@@ -155,7 +155,7 @@ class ClusterLocks:
         states = {key: decode(value) if value else LockState() for key, value in values}
         by_keeper: defaultdict[int, list[tuple[bytes, bytes]]] = defaultdict(list)
         for key, value in values:
-            keeper = self._context.roster.primary_of(self._topology().replicas_of(key))
+            keeper = self._context.peer_health.primary_of(self._topology().replicas_of(key))
             if keeper is not None and value:
                 by_keeper[keeper].append((key, value))
         looks: dict[bytes, _Look] = {}

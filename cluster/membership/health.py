@@ -12,7 +12,7 @@ from enum import IntFlag
 from kvstore.cluster.protocol.messages import LATEST_PROTOCOL, MOVING_PROTOCOL, REQUEST_LOG_PROTOCOL
 
 
-class Bar(IntFlag):
+class HealthFlag(IntFlag):
     """What stands against a node."""
 
     READ_ONLY = 1
@@ -31,39 +31,46 @@ class Bar(IntFlag):
 
 
 WORDS = {
-    Bar.READ_ONLY: "read-only: its disk is full",
-    Bar.RECOVERING: "recovering: it lost some of what it had promised and accepted",
-    Bar.BAD_CLOCK: "its wall clock is off",
-    Bar.UNVERIFIED: "just started, and not yet sure that its memory is whole",
-    Bar.STUCK: "read-only: nothing can be written to its disk just now",
-    Bar.LEAVING: "it is stopping",
+    HealthFlag.READ_ONLY: "read-only: its disk is full",
+    HealthFlag.RECOVERING: "recovering: it lost some of what it had promised and accepted",
+    HealthFlag.BAD_CLOCK: "its wall clock is off",
+    HealthFlag.UNVERIFIED: "just started, and not yet sure that its memory is whole",
+    HealthFlag.STUCK: "read-only: nothing can be written to its disk just now",
+    HealthFlag.LEAVING: "it is stopping",
 }
 """What a peer's bars mean, for those who see only the bars."""
-WRITE_BARS = Bar.READ_ONLY | Bar.STUCK | Bar.RECOVERING | Bar.BAD_CLOCK | Bar.UNVERIFIED | Bar.LEAVING
-READ_BARS = Bar.RECOVERING | Bar.BAD_CLOCK | Bar.UNVERIFIED
+WRITE_BARS = (
+    HealthFlag.READ_ONLY
+    | HealthFlag.STUCK
+    | HealthFlag.RECOVERING
+    | HealthFlag.BAD_CLOCK
+    | HealthFlag.UNVERIFIED
+    | HealthFlag.LEAVING
+)
+READ_BARS = HealthFlag.RECOVERING | HealthFlag.BAD_CLOCK | HealthFlag.UNVERIFIED
 
 
-def _write_bars(needs_room: bool) -> Bar:
-    return WRITE_BARS if needs_room else WRITE_BARS & ~Bar.READ_ONLY
+def _write_bars(needs_room: bool) -> HealthFlag:
+    return WRITE_BARS if needs_room else WRITE_BARS & ~HealthFlag.READ_ONLY
 
 
-class Fitness:
+class NodeHealth:
     """What stands against this node, each with its reason in words."""
 
     def __init__(self) -> None:
-        self.bars = Bar(0)
+        self.bars = HealthFlag(0)
         self.recovering: set[int] = set()
         """The partitions of which this node has still to learn what it holds."""
-        self._reasons: dict[Bar, str] = {}
+        self._reasons: dict[HealthFlag, str] = {}
         self.on_fit: Callable[[], None] = lambda: None
         """Called when nothing stands against it any longer."""
 
-    def bar(self, bar: Bar, reason: str) -> None:
+    def bar(self, bar: HealthFlag, reason: str) -> None:
         """From now on this stands against it."""
         self._reasons[bar] = reason
         self.bars |= bar
 
-    def clear(self, bar: Bar) -> None:
+    def clear(self, bar: HealthFlag) -> None:
         """It does no longer."""
         stood = self.bars
         self._reasons.pop(bar, None)
@@ -81,10 +88,10 @@ class Fitness:
 
     def why_not(self, partition: int, reads: bool, needs_room: bool = True) -> str | None:
         """Why this replica can't answer a read, or a prepare or accept, of a key of the partition; None when it can."""
-        bars = Bar.UNVERIFIED if reads else _write_bars(needs_room) & ~Bar.RECOVERING
-        return self._reason(bars | Bar.RECOVERING if partition in self.recovering else bars)
+        bars = HealthFlag.UNVERIFIED if reads else _write_bars(needs_room) & ~HealthFlag.RECOVERING
+        return self._reason(bars | HealthFlag.RECOVERING if partition in self.recovering else bars)
 
-    def why(self, bar: Bar) -> str | None:
+    def why(self, bar: HealthFlag) -> str | None:
         """The reason of this one; None when it does not stand."""
         return self._reasons.get(bar)
 
@@ -93,20 +100,20 @@ class Fitness:
         """All that stands against it, in words."""
         return list(self._reasons.values())
 
-    def _reason(self, bars: Bar) -> str | None:
+    def _reason(self, bars: HealthFlag) -> str | None:
         return next((reason for bar, reason in self._reasons.items() if bar & bars), None)
 
 
-class Roster:
+class PeerHealth:
     """Whom to ask for what: who seems alive, less those who said that they are unfit."""
 
-    def __init__(self, is_alive: Callable[[int], bool], own_slot: int, own: Fitness) -> None:
+    def __init__(self, is_alive: Callable[[int], bool], own_slot: int, own: NodeHealth) -> None:
         self._is_alive = is_alive
         self._own_slot = own_slot
         self._own = own
         self._unreadable: set[int] = set()
         self._unwritable: set[int] = set()
-        self.bars: dict[int, Bar] = {}
+        self.bars: dict[int, HealthFlag] = {}
         """What each peer last said of itself, by slot."""
         self.protocols = {own_slot: LATEST_PROTOCOL}
         """The highest that each has said that it speaks, by slot."""
@@ -136,7 +143,7 @@ class Roster:
 
     def told(self, slot: int, bars: int) -> None:
         """A peer has said what stands against it."""
-        said = Bar(bars)
+        said = HealthFlag(bars)
         self.bars[slot] = said
         (self._unreadable.add if said & READ_BARS else self._unreadable.discard)(slot)
         (self._unwritable.add if said & WRITE_BARS else self._unwritable.discard)(slot)
@@ -160,7 +167,7 @@ class Roster:
     @property
     def is_clock_right(self) -> bool:
         """Whether nothing is known against this node's own wall clock."""
-        return not self._own.bars & Bar.BAD_CLOCK
+        return not self._own.bars & HealthFlag.BAD_CLOCK
 
     def readable(self, slots: Iterable[int]) -> list[int]:
         """Those of them that are, in order."""

@@ -70,12 +70,12 @@ class Edited(Struct, frozen=True, array_like=True, tag=7):
     size: int
     expires_at_ms: int
     """These two of the value afterwards."""
-    told: Record | None = None
+    returned_value: Record | None = None
     """The value that Get found, that Add made, or that a Set which tells it replaced."""
     replicas: tuple[str, ...] = ()
 
 
-class Unsuitable(Struct, frozen=True, array_like=True, tag=8):
+class InvalidValue(Struct, frozen=True, array_like=True, tag=8):
     """The value is not one that the edit can do with."""
 
     reason: Literal["not-found", "not-a-number", "out-of-range", "too-large", "value-mismatch"]
@@ -118,19 +118,19 @@ class Edit(Struct, frozen=True, array_like=True, tag=4):
     def apply(self, base: Record | None, ballot: int) -> Record | None:
         """As a change by itself: the record to propose, or None."""
         ran = None if is_intent(base) else run([self], base, ballot)
-        return with_lineage(ran.record, base, [self]) if isinstance(ran, Ran) else None
+        return with_lineage(ran.record, base, [self]) if isinstance(ran, Evaluated) else None
 
-    def outcome(self, base: Record | None, version: int, replicas: tuple[str, ...]) -> Edited | Conflict | Unsuitable:
+    def outcome(self, base: Record | None, version: int, replicas: tuple[str, ...]) -> Edited | Conflict | InvalidValue:
         """What is told of it, once these replicas have settled what it makes of that record."""
         ran = run([self], base, version)
-        if isinstance(ran, Ran):
+        if isinstance(ran, Evaluated):
             return replace(ran.results[0], replicas=replicas)
         if isinstance(ran.why, Conflict):
             return replace(ran.why, acks=len(replicas), replicas=replicas)
         return replace(ran.why, replicas=replicas)
 
 
-class Ran(NamedTuple):
+class Evaluated(NamedTuple):
     """All of some edits apply."""
 
     record: Record
@@ -142,10 +142,10 @@ class Failed(Struct, frozen=True, array_like=True, tag=2):
     """The edit at this place does not apply, and so none was."""
 
     place: int
-    why: Conflict | Unsuitable
+    why: Conflict | InvalidValue
 
 
-def run(edits: Iterable[Edit], base: Record | None, version: int) -> Ran | Failed:
+def run(edits: Iterable[Edit], base: Record | None, version: int) -> Evaluated | Failed:
     """Each on what the one before has left. base: a tombstone, if it has expired. version: of what is written."""
     record = base or _NOTHING
     results = []
@@ -155,7 +155,7 @@ def run(edits: Iterable[Edit], base: Record | None, version: int) -> Ran | Faile
             return Failed(place, after)
         results.append(_result(edit, record, after))
         record = after if edit.fence is None else after.bearing({edit.fence.lock: edit.fence.number})
-    return Ran(record, results)
+    return Evaluated(record, results)
 
 
 def with_lineage(record: Record, base: Record | None, edits: Sequence[Edit]) -> Record:
@@ -175,7 +175,7 @@ def fits_request_log(value: bytes | None, content_type: str) -> bool:
     return value is None or len(value) + len(content_type) <= LOGGED_VALUE_BYTES_MAX
 
 
-def _refusal(edit: Edit, record: Record) -> Conflict | Unsuitable | None:
+def _refusal(edit: Edit, record: Record) -> Conflict | InvalidValue | None:
     fence = edit.fence
     version = _version(record)
     if fence is not None and (seen := highest_seen(record, fence)) > fence.number:
@@ -183,11 +183,11 @@ def _refusal(edit: Edit, record: Record) -> Conflict | Unsuitable | None:
     if not edit.condition.holds(record):
         return Conflict(version, 0, ())
     if edit.equals not in (None, record.value):
-        return Unsuitable("value-mismatch", version)
+        return InvalidValue("value-mismatch", version)
     return Conflict(version, 0, (), is_full=True) if fence is not None and is_one_too_many(record, fence) else None
 
 
-def _acted(edit: Edit, record: Record, version: int) -> Record | Unsuitable:
+def _acted(edit: Edit, record: Record, version: int) -> Record | InvalidValue:
     old = record.value
     anew_ms = edit.ttl_ms and edit.now_ms + edit.ttl_ms
     kept_ms = anew_ms if old is None else record.expires_at_ms
@@ -197,7 +197,7 @@ def _acted(edit: Edit, record: Record, version: int) -> Record | Unsuitable:
 
     match edit.action:
         case Set(tells_old=True) if edit.request is not None and not fits_request_log(old, record.content_type):
-            return Unsuitable("too-large", record.origin)
+            return InvalidValue("too-large", record.origin)
         case Set(None):
             return written(None, "", 0)
         case Set(value, content_type, keeps_ttl):
@@ -206,22 +206,22 @@ def _acted(edit: Edit, record: Record, version: int) -> Record | Unsuitable:
             total = _sum(add, record)
             return written(total, record.content_type or COUNTER_TYPE, kept_ms) if isinstance(total, bytes) else total
         case Append(more, _, bytes_max) if len(old or b"") + len(more) > bytes_max:
-            return Unsuitable("too-large", _version(record))
+            return InvalidValue("too-large", _version(record))
         case Append(more, content_type):
             return written((old or b"") + more, record.content_type or content_type, kept_ms)
         case Touch():
-            return Unsuitable("not-found", None) if old is None else written(old, record.content_type, anew_ms)
+            return InvalidValue("not-found", None) if old is None else written(old, record.content_type, anew_ms)
     return record
 
 
-def _sum(add: Add, record: Record) -> bytes | Unsuitable:
+def _sum(add: Add, record: Record) -> bytes | InvalidValue:
     if record.value is not None and not _WHOLE.fullmatch(record.value):
-        return Unsuitable("not-a-number", record.origin)
+        return InvalidValue("not-a-number", record.origin)
     number = int(record.value or 0)
     total = number + int(add.by)
     if int(add.least or total) <= total <= int(add.most or total) and _WHOLE.fullmatch(text := b"%d" % total):
         return text
-    return Unsuitable("out-of-range", _version(record), str(number))
+    return InvalidValue("out-of-range", _version(record), str(number))
 
 
 def _result(edit: Edit, before: Record, after: Record) -> Edited:

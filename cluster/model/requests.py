@@ -9,7 +9,7 @@ type whether the write is applied, surely not applied, or unknown; nothing else 
     ├── BadFence            no: the lock never granted that fence
     ├── Unavailable         no: too few replicas, known before anything was sent
     ├── Overloaded          no: too many requests wait already
-    ├── NoRoom              no: the disk of the node that was asked is full
+    ├── NoDiskSpace              no: the disk of the node that was asked is full
     └── Unknown             may be, now or later
 
     ReadOutcome, ListOutcome
@@ -199,7 +199,7 @@ class Overloaded(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=4):
     retry_after_s: float
 
 
-class NoRoom(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class NoDiskSpace(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The disk of the node that was asked is full, and it says so in words; surely not applied."""
 
     reason: str
@@ -234,7 +234,7 @@ class Listed(msgspec.Struct, frozen=True, gc=False):
     replicas: tuple[str, ...]
 
 
-WriteOutcome = Written | Conflict | BadFence | Unavailable | Overloaded | NoRoom | Unknown
+WriteOutcome = Written | Conflict | BadFence | Unavailable | Overloaded | NoDiskSpace | Unknown
 WriteOutcomes = Sequence[tuple[int, WriteOutcome]]
 """What became of some of several writes, by their places among them."""
 ReadOutcome = Found | Unavailable | Overloaded | TimedOut

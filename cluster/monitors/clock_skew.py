@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable
 
 import structlog
 
-from kvstore.cluster.membership.health import Bar, Fitness
+from kvstore.cluster.membership.health import HealthFlag, NodeHealth
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.membership.wall_clocks import Judgement, Verdict, WallClocks
 from kvstore.cluster.runtime.ballot_clock import BallotClock
@@ -27,7 +27,7 @@ class WallWatch:
         self,
         clock: Clock,
         ballots: BallotClock,
-        fitness: Fitness,
+        fitness: NodeHealth,
         topology: Callable[[], Topology],
         own_slot: int,
         allowed_offset_s: float,
@@ -58,9 +58,9 @@ class WallWatch:
         """Whether this node's own wall clock is off."""
         return self._judgement.verdict is Verdict.WRONG
 
-    def seen(self, slot: int) -> Bar:
+    def seen(self, slot: int) -> HealthFlag:
         """What this node sees against a peer, whatever that says of itself."""
-        return Bar.BAD_CLOCK if slot in self._refused else Bar(0)
+        return HealthFlag.BAD_CLOCK if slot in self._refused else HealthFlag(0)
 
     def why_refuse(self, slot: int) -> str | None:
         """Why nothing is taken from that peer now; None when its clock is right, or nobody can tell."""
@@ -77,11 +77,11 @@ class WallWatch:
         self._judgement = judgement = self._clocks.judge(self._base_ms(), self._peers())
         if self.is_barred:
             reason = self._reason(judgement.off_ms)
-            self._fitness.bar(Bar.BAD_CLOCK, reason)
+            self._fitness.bar(HealthFlag.BAD_CLOCK, reason)
             if not was_barred:
                 log.error("this node takes no writes: its wall clock is off", reason=reason)
         elif was_barred:
-            self._fitness.clear(Bar.BAD_CLOCK)
+            self._fitness.clear(HealthFlag.BAD_CLOCK)
             log.warning("this node's wall clock is right again")
         self._refuse(judgement)
 

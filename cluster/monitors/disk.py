@@ -13,7 +13,7 @@ from functools import partial
 
 import structlog
 
-from kvstore.cluster.membership.health import Bar, Fitness
+from kvstore.cluster.membership.health import HealthFlag, NodeHealth
 from kvstore.cluster.runtime.tasks import Tasks, safely
 from kvstore.storage.engine import CommitFailed, DiskFull, Engine, StorageError, WriteLocked
 from kvstore.storage.group_commit import GroupCommit
@@ -52,7 +52,7 @@ class DiskWatch:
     """Bars and clears this node's writes by the room on its disk."""
 
     def __init__(
-        self, engine: Engine, commits: GroupCommit, fitness: Fitness, tasks: Tasks, reserve_bytes: int
+        self, engine: Engine, commits: GroupCommit, fitness: NodeHealth, tasks: Tasks, reserve_bytes: int
     ) -> None:
         self._engine = engine
         self._commits = commits
@@ -71,7 +71,7 @@ class DiskWatch:
     @property
     def is_read_only(self) -> bool:
         """Whether there is too little room."""
-        return bool(self._fitness.bars & Bar.READ_ONLY)
+        return bool(self._fitness.bars & HealthFlag.READ_ONLY)
 
     async def run(self) -> None:
         """Looks, for ever."""
@@ -87,13 +87,15 @@ class DiskWatch:
 
     def _look_at_commits(self) -> None:
         held_up_by = self._commits.held_up_by
-        was_stuck = bool(self._fitness.bars & Bar.STUCK)
+        was_stuck = bool(self._fitness.bars & HealthFlag.STUCK)
         if held_up_by is None:
             if was_stuck:
-                self._fitness.clear(Bar.STUCK)
+                self._fitness.clear(HealthFlag.STUCK)
                 log.warning("the database can be written again")
         elif not was_stuck:
-            self._fitness.bar(Bar.STUCK, LOCKED if isinstance(held_up_by, WriteLocked) else "not even a deletion fits")
+            self._fitness.bar(
+                HealthFlag.STUCK, LOCKED if isinstance(held_up_by, WriteLocked) else "not even a deletion fits"
+            )
             log.error("nothing can be written to the database just now; this node is read-only", error=str(held_up_by))
 
     def _look_at_log(self) -> None:
@@ -126,14 +128,14 @@ class DiskWatch:
         self._is_nearly_full = self.free_bytes < reserve * NEARLY_FULL
         if self.free_bytes >= needed and not isinstance(self._commits.held_up_by, DiskFull):
             if self.is_read_only:
-                self._fitness.clear(Bar.READ_ONLY)
+                self._fitness.clear(HealthFlag.READ_ONLY)
                 log.warning("there is room on the disk again; this node takes writes", free_bytes=self.free_bytes)
             self._said = ""
             return
         self._reclaiming.begin()
         was_read_only = self.is_read_only
         self._fitness.bar(
-            Bar.READ_ONLY,
+            HealthFlag.READ_ONLY,
             f"the disk of this node is full: {_mebibytes(self.free_bytes)} are free, and it keeps "
             f"{_mebibytes(reserve)} for itself. It answers reads and takes deletions, and no other writes; delete "
             "something or make room, and it goes on by itself",

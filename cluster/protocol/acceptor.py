@@ -49,7 +49,7 @@ from __future__ import annotations
 
 import msgspec
 
-from kvstore.cluster.protocol.messages import Accept, Accepted, Prepare, Promised, Refused, Reply, Unfit
+from kvstore.cluster.protocol.messages import Accept, Accepted, PeerReply, Prepare, Promised, Refused, Unhealthy
 from kvstore.storage.ballot import NONE, ballot_of, unix_ms_of
 from kvstore.storage.record import Record, ReplicaState
 
@@ -59,7 +59,7 @@ class Decision(msgspec.Struct, frozen=True, gc=False):
 
     state: ReplicaState
     """Identical (`is`) to the state that went in when nothing changed."""
-    reply: Reply
+    reply: PeerReply
     displaced: Record | None = None
     """A weak record that was pushed out and must be kept aside."""
 
@@ -83,7 +83,7 @@ class Acceptor:
         record = message.record
         held = state.record
         if not self.is_sound(record):
-            return Decision(state, Unfit("a record has no ballot, or one below its origin; the sender is at fault"))
+            return Decision(state, Unhealthy("a record has no ballot, or one below its origin; the sender is at fault"))
         if held is not None and record.ballot == held.ballot:
             return self.accept_again(state, message)
         if not self.may_accept(state, message):
@@ -106,7 +106,7 @@ class Acceptor:
         """The record is here already; the promise that rides along still counts, and so do its fences."""
         assert state.record is not None, "a ballot that is here bears a record"
         if state.origin != message.record.origin:
-            return Decision(state, Unfit("one ballot came with two different writes; the sender is at fault"))
+            return Decision(state, Unhealthy("one ballot came with two different writes; the sender is at fault"))
         promised = max(state.promised, message.next_ballot)
         record = self.inheriting(self.fenced(state.record, message.record), message.record)
         if promised != state.promised or record is not state.record:

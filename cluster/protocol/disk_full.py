@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from kvstore.cluster.model.changes import Compute, Merge, Put
 from kvstore.cluster.model.operations import Edit
-from kvstore.cluster.protocol.intents import Lock
+from kvstore.cluster.protocol.intents import WriteIntent
 from kvstore.cluster.protocol.messages import Change
 from kvstore.storage.record import Record, is_intent
 
@@ -35,4 +35,4 @@ def change_needs_room(key: bytes, change: Change | Compute) -> bool:
         return False
     if isinstance(change, Merge):
         return change.record.value is not None
-    return change.value is not None if isinstance(change, Put) else isinstance(change, Edit | Lock)
+    return change.value is not None if isinstance(change, Put) else isinstance(change, Edit | WriteIntent)

@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections.abc import Generator
 
 from kvstore.cluster.model.changes import RENEW
-from kvstore.cluster.protocol.messages import Accept, Accepted, Answer, Refused
+from kvstore.cluster.protocol.messages import Accept, Accepted, PeerResult, Refused
 from kvstore.cluster.protocol.quorum import Votes
-from kvstore.cluster.protocol.steps import Answers, Ask, Pause, Propose, Step
+from kvstore.cluster.protocol.steps import Pause, Propose, Replies, SendRequest, Step
 from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record
 
@@ -28,12 +28,12 @@ class Spread:
         self.slots: tuple[int, ...] = ()
         """The replicas known to hold the record or a later one."""
 
-    def run(self) -> Generator[Step, Answers, tuple[int, ...]]:
+    def run(self) -> Generator[Step, Replies, tuple[int, ...]]:
         """Ends when enough have it; until then it tries for ever."""
         attempt = 0
         while True:
             accept = Accept(self.key, self.record, NONE, yielding=self.record.weak)
-            answers = yield Ask(accept, self.needed, grants=self.is_there, hedge=True)
+            answers = yield SendRequest(accept, self.needed, grants=self.is_there, hedge=True)
             self.slots = tuple(slot for slot, answer in answers if self.is_there(answer))
             if self._votes(self.slots) >= self.needed:
                 return self.slots
@@ -42,6 +42,6 @@ class Spread:
             attempt += 1
             yield Pause(attempt)
 
-    def is_there(self, answer: Answer) -> bool:
+    def is_there(self, answer: PeerResult) -> bool:
         """Whether the replica has the record on disk, or one accepted after it."""
         return type(answer) is Accepted or (type(answer) is Refused and answer.ballot > self.record.ballot)

@@ -12,7 +12,7 @@ from __future__ import annotations
 from msgspec import Raw, Struct, msgpack
 from msgspec.structs import replace
 
-from kvstore.cluster.model.operations import Edit, Edited, Failed, Ran, run, with_lineage
+from kvstore.cluster.model.operations import Edit, Edited, Evaluated, Failed, run, with_lineage
 from kvstore.cluster.model.requests import Overloaded
 from kvstore.storage.ballot import NONE, unix_ms_of
 from kvstore.storage.record import INTENT_TYPE, Record, is_intent
@@ -82,7 +82,7 @@ class Applied(Struct, frozen=True, array_like=True, tag=1):
     results: list[Edited]
 
 
-class Verdict(Struct, frozen=True, array_like=True):
+class TxnOutcome(Struct, frozen=True, array_like=True):
     """How a request has ended."""
 
     number: int
@@ -100,10 +100,10 @@ class Verdict(Struct, frozen=True, array_like=True):
         return self.versions.get(key, NONE) if attempt.number == self.number else NONE
 
 
-class Decision(Struct, frozen=True, array_like=True):
+class TxnRecord(Struct, frozen=True, array_like=True):
     """The value of a register."""
 
-    verdict: Verdict | None = None
+    verdict: TxnOutcome | None = None
     aborted: tuple[int, ...] = ()
     """The numbers of attempts that must not give the verdict."""
     kept_until_ms: int = 0
@@ -115,7 +115,7 @@ class Decision(Struct, frozen=True, array_like=True):
         return Record(ballot, ballot, False, _encode(self), DECISION_TYPE, 0 if self.is_needed else self.kept_until_ms)
 
 
-class Lock(Struct, frozen=True, array_like=True, tag=5):
+class WriteIntent(Struct, frozen=True, array_like=True, tag=5):
     """Put an intent in the value's place, if there is none and all of the edits apply."""
 
     attempt: Attempt
@@ -129,14 +129,14 @@ class Lock(Struct, frozen=True, array_like=True, tag=5):
     def apply(self, base: Record | None, ballot: int) -> Record | None:
         """base: where the key is absent a tombstone, as old as the floor."""
         assert base is not None
-        if is_intent(base) or not isinstance(ran := run(self.edits, base, ballot), Ran):
+        if is_intent(base) or not isinstance(ran := run(self.edits, base, ballot), Evaluated):
             return None
         after = with_lineage(ran.record, base, self.edits) if any(edit.writes for edit in self.edits) else None
         intent = _encode(Intent(self.attempt, ballot, replace(base, requests=None), after))
         return Record(ballot, base.origin, False, intent, INTENT_TYPE, 0, ran.record.fences)
 
 
-class Unlock(Struct, frozen=True, array_like=True, tag=6):
+class ResolveIntent(Struct, frozen=True, array_like=True, tag=6):
     """End this attempt's intent: with its value if it is the one that was committed, else with what was there."""
 
     attempt: Attempt
@@ -156,11 +156,11 @@ class Unlock(Struct, frozen=True, array_like=True, tag=6):
         return intent.version == self.committed
 
 
-class Decide(Struct, frozen=True, array_like=True, tag=7):
+class CommitOrAbort(Struct, frozen=True, array_like=True, tag=7):
     """Give this verdict, unless there is one or the attempt is aborted. Without one: abort it, unless it gave one."""
 
     attempt: Attempt
-    verdict: Verdict | None = None
+    verdict: TxnOutcome | None = None
     now_ms = 0
 
     def apply(self, base: Record | None, ballot: int) -> Record | None:
@@ -172,11 +172,11 @@ class Decide(Struct, frozen=True, array_like=True, tag=7):
         began_ms = self.attempt.began_ms
         until_ms = max(was.kept_until_ms, began_ms + ABORT_KEPT_MS)
         if was.verdict is not None or number in was.aborted:
-            now = Decision(was.verdict, was.aborted, until_ms, was.is_needed)
+            now = TxnRecord(was.verdict, was.aborted, until_ms, was.is_needed)
         elif self.verdict is None or self.is_too_late(ballot):
-            now = Decision(None, (*was.aborted, number), until_ms)
+            now = TxnRecord(None, (*was.aborted, number), until_ms)
         else:
-            now = Decision(self.verdict, (), max(until_ms, began_ms + VERDICT_KEPT_MS), bool(self.verdict.versions))
+            now = TxnRecord(self.verdict, (), max(until_ms, began_ms + VERDICT_KEPT_MS), bool(self.verdict.versions))
         return None if now == was else now.record(ballot)
 
     def is_too_late(self, ballot: int) -> bool:
@@ -184,7 +184,7 @@ class Decide(Struct, frozen=True, array_like=True, tag=7):
         return unix_ms_of(ballot) > self.attempt.began_ms + COMMIT_MS_MAX
 
 
-class Close(Struct, frozen=True, array_like=True, tag=8):
+class AllowExpiry(Struct, frozen=True, array_like=True, tag=8):
     """No intent is left that the verdict of the attempt with this number commits: it may expire."""
 
     number: int
@@ -195,20 +195,20 @@ class Close(Struct, frozen=True, array_like=True, tag=8):
         was = decision_of(base)
         if not was.is_needed or was.verdict is None or was.verdict.number != self.number:
             return None
-        return Decision(was.verdict, (), was.kept_until_ms).record(ballot)
+        return TxnRecord(was.verdict, (), was.kept_until_ms).record(ballot)
 
 
-TransactionStep = Lock | Unlock | Decide | Close
+TransactionStep = WriteIntent | ResolveIntent | CommitOrAbort | AllowExpiry
 _encode = msgpack.Encoder().encode
 _decode_intent = msgpack.Decoder(Intent).decode
-_decode_decision = msgpack.Decoder(Decision).decode
+_decode_decision = msgpack.Decoder(TxnRecord).decode
 _decode_outline = msgpack.Decoder(_IntentOutline).decode
 _NIL = Raw(_encode(None))
 
 
 def keeps_others_waiting(change: object) -> bool:
     """Whether it is a step of who holds keys. To refuse it for overload would make that worse."""
-    return change.holds_others if isinstance(change, Lock) else isinstance(change, Unlock | Decide)
+    return change.holds_others if isinstance(change, WriteIntent) else isinstance(change, ResolveIntent | CommitOrAbort)
 
 
 def intent_of(record: Record | None) -> Intent | None:
@@ -221,9 +221,9 @@ def locks_absent_key(record: Record) -> bool:
     return _decode_outline(record.value or b"").before.value == _NIL
 
 
-def decision_of(record: Record | None) -> Decision:
+def decision_of(record: Record | None) -> TxnRecord:
     """Of a register's record."""
-    return _decode_decision(record.value) if record and record.value and not is_intent(record) else Decision()
+    return _decode_decision(record.value) if record and record.value and not is_intent(record) else TxnRecord()
 
 
 def visible(record: Record | None) -> Record | None:

@@ -12,7 +12,7 @@ from typing import Annotated, ClassVar
 import msgspec
 
 from kvstore.cluster.model.changes import Merge, Put, Settle
-from kvstore.cluster.model.operations import Edit, Edited, Unsuitable
+from kvstore.cluster.model.operations import Edit, Edited, InvalidValue
 from kvstore.cluster.model.requests import Conflict, Overloaded, Unavailable, Unknown, Written
 from kvstore.cluster.protocol.intents import TransactionStep
 from kvstore.cluster.protocol.lock_messages import LockReply, LockRequest
@@ -115,7 +115,7 @@ class Refused(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=23):
         return max(self.promised, self.ballot)
 
 
-class Unfit(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=24):
+class Unhealthy(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=24):
     """The replica can't take part for this key now, and says why; it changed nothing."""
 
     reason: str
@@ -128,7 +128,7 @@ class WrongEpoch(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=25)
     topology: bytes
 
 
-class Lost(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=26):
+class NoReply(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=26):
     """No reply will come. Made on the asking side, never sent.
 
     sent tells whether the request may have reached the other node; if not, it surely had no effect.
@@ -145,7 +145,7 @@ class Settled(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=6):
 
 
 Change = Put | Merge | Settle | Edit | TransactionStep
-Outcome = Written | Conflict | Unavailable | Overloaded | Unknown | Settled | Edited | Unsuitable
+Outcome = Written | Conflict | Unavailable | Overloaded | Unknown | Settled | Edited | InvalidValue
 
 
 class Running(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=60):
@@ -362,7 +362,7 @@ Request = (
     | OnTopology
     | MovingRequest
 )
-Reply = (
+PeerReply = (
     Held
     | Digests
     | Promised
@@ -370,7 +370,7 @@ Reply = (
     | Accepted
     | AcceptedMany
     | Refused
-    | Unfit
+    | Unhealthy
     | WrongEpoch
     | Forwarded
     | ForwardedMany
@@ -386,14 +386,14 @@ Reply = (
     | LockReply
     | MovingReply
 )
-Answer = Reply | Lost
+PeerResult = PeerReply | NoReply
 """What the asking side gets: a reply, or the news that none will come."""
 ReplicaRequest = Read | Prepare | Accept
-Respond = Callable[[int, Reply], None]
+Respond = Callable[[int, PeerReply], None]
 """Called with the token that a request came with and the reply: once, unless that says that it has more."""
 
 
-def has_more(reply: Reply) -> bool:
+def has_more(reply: PeerReply) -> bool:
     """Whether others follow to the same request."""
     return type(reply) is ForwardedMany and not reply.is_last
 

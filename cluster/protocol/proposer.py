@@ -49,11 +49,21 @@ from kvstore.cluster.model.changes import OLDEST, Compute, Merge, Put, Settle, i
 from kvstore.cluster.model.operations import Edit
 from kvstore.cluster.protocol import retries
 from kvstore.cluster.protocol.acceptor import newest
-from kvstore.cluster.protocol.intents import Lock, TransactionStep
-from kvstore.cluster.protocol.messages import Accept, Accepted, Change, Held, Prepare, Promised, Read, Refused, Reply
+from kvstore.cluster.protocol.intents import TransactionStep, WriteIntent
+from kvstore.cluster.protocol.messages import (
+    Accept,
+    Accepted,
+    Change,
+    Held,
+    PeerReply,
+    Prepare,
+    Promised,
+    Read,
+    Refused,
+)
 from kvstore.cluster.protocol.prepared import Prepared, PreparedBallots
 from kvstore.cluster.protocol.quorum import Votes
-from kvstore.cluster.protocol.steps import Answers, Ask, Pause
+from kvstore.cluster.protocol.steps import Pause, Replies, SendRequest
 from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record, is_intent
 
@@ -84,7 +94,7 @@ class Uncertain(msgspec.Struct, frozen=True, gc=False):
     """True if the change was never proposed, because the key's log has its request id for a different operation."""
 
 
-Steps = Generator[Ask | Pause, Answers, Chosen | Refuted | Uncertain]
+Steps = Generator[SendRequest | Pause, Replies, Chosen | Refuted | Uncertain]
 _STRAIGHT = Put | Compute | TransactionStep
 
 
@@ -172,7 +182,7 @@ class Proposer:
                 self._floor = prepared.floor
             else:
                 ballot = self._tick(self._above)
-                answers = yield Ask(Prepare(self.key, ballot), self.majority)
+                answers = yield SendRequest(Prepare(self.key, ballot), self.majority)
                 promises = self._promises(answers)
                 self.promised = self._votes([slot for slot, _ in promises])
                 if self.promised < self.majority:
@@ -213,7 +223,7 @@ class Proposer:
 
     def _accept(
         self, ballot: int, base: Record | None, record: Record | None
-    ) -> Generator[Ask, Answers, Chosen | Refuted | Uncertain | None]:
+    ) -> Generator[SendRequest, Replies, Chosen | Refuted | Uncertain | None]:
         """Proposes `record`, or `base` once more where the change does not apply. None: try again."""
         proposal = record
         if proposal is None:
@@ -229,9 +239,9 @@ class Proposer:
         next_ballot = NONE if isinstance(self.change, Merge) else self._tick(ballot)
         return (yield from self._ask_to_accept(Accept(self.key, proposal, next_ballot), record is not None))
 
-    def _ask_to_accept(self, accept: Accept, is_new: bool) -> Generator[Ask, Answers, Chosen | Refuted | None]:
+    def _ask_to_accept(self, accept: Accept, is_new: bool) -> Generator[SendRequest, Replies, Chosen | Refuted | None]:
         """is_new: whether it bears the change, and not what was there."""
-        answers = yield Ask(accept, self.majority)
+        answers = yield SendRequest(accept, self.majority)
         slots = tuple(slot for slot, answer in answers if type(answer) is Accepted)
         self.accepted = self._votes(slots)
         if self.accepted < self.majority:
@@ -242,7 +252,7 @@ class Proposer:
             self._prepared.put(self.key, accept.next_ballot, accept.record)
         return Chosen(accept.record, slots, self._over) if is_new else Refuted(accept.record, slots)
 
-    def note_failed_accept(self, answers: Answers) -> None:
+    def note_failed_accept(self, answers: Replies) -> None:
         """No majority took it: aim higher. Whatever the refusals say, our value may be somewhere."""
         self._look_above(answers)
 
@@ -319,13 +329,13 @@ class Proposer:
             return base, record
         return retries.refused(self.change, base or Record(ballot, max(self._floor, OLDEST), False, None)), None
 
-    def _check_still_settled(self, base: Record | None) -> Generator[Ask, Answers, tuple[int, ...]]:
+    def _check_still_settled(self, base: Record | None) -> Generator[SendRequest, Replies, tuple[int, ...]]:
         """Before a refusal out of a prepared ballot: is `base` on a majority now?
 
         A read costs no disk write, so it comes before proposing the same record again. Gives the replicas that
         agree, or nothing.
         """
-        answers = yield Ask(Read(self.key, value=False), self.majority)
+        answers = yield SendRequest(Read(self.key, value=False), self.majority)
         held = [(slot, answer.record) for slot, answer in answers if type(answer) is Held]
         agreed = tuple(slot for slot, record in held if self.is_same(record, base))
         return agreed if self._votes(agreed) >= self.majority else ()
@@ -335,13 +345,13 @@ class Proposer:
         if base is not None:
             self._prepared.put(self.key, ballot, base)
 
-    def _promises(self, answers: Answers) -> list[tuple[int, Record | None]]:
+    def _promises(self, answers: Replies) -> list[tuple[int, Record | None]]:
         self._look_above(answers)
         promised = [(slot, answer) for slot, answer in answers if type(answer) is Promised]
         self._floor = max((answer.floor for _, answer in promised), default=NONE)
         return [(slot, answer.record) for slot, answer in promised]
 
-    def _look_above(self, answers: Answers) -> None:
+    def _look_above(self, answers: Replies) -> None:
         for _, answer in answers:
             if type(answer) is Refused and answer.highest > self._above:
                 self._above = answer.highest
@@ -386,7 +396,7 @@ def straight_accept(key: bytes, change: Change | Compute, prepared: Prepared, ne
     return None if record is None else Accept(key, retries.successor(change, base, record), next_ballot)
 
 
-def is_plain_promise(reply: Reply) -> bool:
+def is_plain_promise(reply: PeerReply) -> bool:
     """Whether it promises, and what is there bears no fences: a plain put then makes the same of it as of nothing.
 
     Fences would stay there all the same (acceptor.py, 5), but the record would not be what was proposed.
@@ -406,7 +416,7 @@ def accept_after_promises(key: bytes, put: Put, ballot: int, next_ballot: int) -
 
 def _stand_in_for_absence(change: Change | Compute, ballot: int, floor: int) -> Record | None:
     """Return the tombstone that a write of an absent key is applied to. Settle.marked explains its origin."""
-    return Record(ballot, max(floor, OLDEST), False, None) if isinstance(change, Put | Edit | Lock) else None
+    return Record(ballot, max(floor, OLDEST), False, None) if isinstance(change, Put | Edit | WriteIntent) else None
 
 
 def _ballot(record: Record | None) -> int:

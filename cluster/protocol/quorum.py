@@ -38,7 +38,7 @@ class Joint:
         return max(self.n - (size - count), majority(self.n))
 
 
-class Verdict(Enum):
+class VoteResult(Enum):
     """How a vote stands."""
 
     PENDING = "pending"
@@ -56,20 +56,20 @@ class Quorum:
         self.outstanding = asked
         self.granted = 0
 
-    def add(self, grants: bool, slot: int = -1) -> Verdict:
+    def add(self, grants: bool, slot: int = -1) -> VoteResult:
         """Counts one more answer; a refusal and a silence count the same."""
         self.outstanding -= 1
         self.granted += grants
         return self.verdict
 
     @property
-    def verdict(self) -> Verdict:
+    def verdict(self) -> VoteResult:
         """How the vote stands now."""
         if self.granted >= self.needed:
-            return Verdict.ACHIEVED
+            return VoteResult.ACHIEVED
         if self.granted + self.outstanding < self.needed:
-            return Verdict.IMPOSSIBLE
-        return Verdict.PENDING
+            return VoteResult.IMPOSSIBLE
+        return VoteResult.PENDING
 
 
 class JointQuorum(Quorum):
@@ -83,17 +83,17 @@ class JointQuorum(Quorum):
         self._possible = set(asked)
         self._granting = set[int]()
 
-    def add(self, grants: bool, slot: int = -1) -> Verdict:
+    def add(self, grants: bool, slot: int = -1) -> VoteResult:
         """Counts the answer of the node in that slot."""
         (self._granting.add if grants else self._possible.discard)(slot)
         return super().add(grants)
 
     @property
-    def verdict(self) -> Verdict:
+    def verdict(self) -> VoteResult:
         """How the vote stands now."""
         if self._votes(self._granting) >= self.needed:
-            return Verdict.ACHIEVED
-        return Verdict.IMPOSSIBLE if self._votes(self._possible) < self.needed else Verdict.PENDING
+            return VoteResult.ACHIEVED
+        return VoteResult.IMPOSSIBLE if self._votes(self._possible) < self.needed else VoteResult.PENDING
 
 
 def quorum_of(needed: int, asked: Collection[int], votes: Votes) -> Quorum:

@@ -21,7 +21,7 @@ import msgspec
 from kvstore.cluster.protocol.acceptor import newest
 from kvstore.cluster.protocol.messages import Accept, Accepted, Held, Read
 from kvstore.cluster.protocol.quorum import Votes
-from kvstore.cluster.protocol.steps import Answers, Ask, Pause
+from kvstore.cluster.protocol.steps import Pause, Replies, SendRequest
 from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record
 
@@ -38,7 +38,7 @@ class NeedsSettling(msgspec.Struct, frozen=True, gc=False):
     """A promise stands in the way of the write-back."""
 
 
-Steps = Generator[Ask | Pause, Answers, Agreed | NeedsSettling]
+Steps = Generator[SendRequest | Pause, Replies, Agreed | NeedsSettling]
 
 
 class StrongRead:
@@ -57,14 +57,16 @@ class StrongRead:
     def run(self) -> Steps:
         """The whole conversation."""
         nearest = self.first[0]
-        answers = yield Ask(Read(self.key, value=False), self.needed, self.first, value_from=nearest, hedge=True)
+        answers = yield SendRequest(
+            Read(self.key, value=False), self.needed, self.first, value_from=nearest, hedge=True
+        )
         held = self._hold(answers)
         agreed = self._agreement(held)
         if agreed is not None and nearest in held and _ballot(held[nearest]) == _ballot(agreed.record):
             return agreed
         attempt = 0
         while True:
-            answers = yield Ask(Read(self.key, value=True), self.needed, linger=True)
+            answers = yield SendRequest(Read(self.key, value=True), self.needed, linger=True)
             held = self._hold(answers)
             if self._votes(held) >= self.needed:
                 agreed = self._agreement(held)
@@ -72,18 +74,18 @@ class StrongRead:
             attempt += 1
             yield Pause(attempt)
 
-    def write_back(self, held: dict[int, Record | None]) -> Generator[Ask, Answers, Agreed | NeedsSettling]:
+    def write_back(self, held: dict[int, Record | None]) -> Generator[SendRequest, Replies, Agreed | NeedsSettling]:
         """Puts the newest record on a majority before it is returned."""
         record = newest(list(held.values()))
         assert record is not None, "replicas that all hold nothing agree"
         # A weak record steps back where a strong proposer is at work: taken past its promise, it would leave that
         # proposer's write unknown. Settling then queues behind it.
-        answers = yield Ask(Accept(self.key, record, NONE, yielding=record.weak), self.majority)
+        answers = yield SendRequest(Accept(self.key, record, NONE, yielding=record.weak), self.majority)
         taken: dict[int, Record | None] = {slot: record for slot, answer in answers if type(answer) is Accepted}
         self.held = held | taken
         return Agreed(record, tuple(self.held)) if self._votes(taken) >= self.majority else NeedsSettling()
 
-    def _hold(self, answers: Answers) -> dict[int, Record | None]:
+    def _hold(self, answers: Replies) -> dict[int, Record | None]:
         """The records by slot; a digest's value is missing, which _agreement() makes up for."""
         self.held = {slot: answer.record for slot, answer in answers if type(answer) is Held}
         return self.held
@@ -119,9 +121,9 @@ class WeakRead:
         self._votes = votes
         self.held: dict[int, Record | None] = {}
 
-    def run(self) -> Generator[Ask | Pause, Answers, Newest]:
+    def run(self) -> Generator[SendRequest | Pause, Replies, Newest]:
         """The whole conversation."""
-        answers = yield Ask(Read(self.key, value=True), self.needed, self.first, hedge=True)
+        answers = yield SendRequest(Read(self.key, value=True), self.needed, self.first, hedge=True)
         attempt = 0
         while True:
             self.held = held = {slot: answer.record for slot, answer in answers if type(answer) is Held}
@@ -130,7 +132,7 @@ class WeakRead:
             if attempt:
                 yield Pause(attempt)
             attempt += 1
-            answers = yield Ask(Read(self.key, value=True), self.needed)
+            answers = yield SendRequest(Read(self.key, value=True), self.needed)
 
 
 def shared_ballot(ballots: Mapping[int, int], majority: int, votes: Votes) -> int | None:

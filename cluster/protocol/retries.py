@@ -21,7 +21,7 @@ from msgspec import msgpack
 from msgspec.structs import replace
 
 from kvstore.cluster.model.changes import Put
-from kvstore.cluster.model.operations import Edit, Edited, Unsuitable
+from kvstore.cluster.model.operations import Edit, Edited, InvalidValue
 from kvstore.cluster.model.requests import ConditionKind, Conflict, Unknown, Written
 from kvstore.cluster.protocol.quorum import Votes
 from kvstore.storage.ballot import NONE, unix_ms_of
@@ -38,9 +38,9 @@ ENTRIES_MAX = 2_048
 UNPREPARED_KEPT_MS = 60_000
 """A put that skips the prepare gives up the entries that are older than this, so that replicas need not merge them."""
 
-Result = Written | Edited | Conflict | Unsuitable
+Result = Written | Edited | Conflict | InvalidValue
 _encode = msgpack.Encoder().encode
-_decode = msgpack.Decoder(Edited | Conflict | Unsuitable).decode
+_decode = msgpack.Decoder(Edited | Conflict | InvalidValue).decode
 
 
 class Status(Enum):
@@ -86,7 +86,7 @@ def logged_outcome(record: Record | None, request: RequestId, replicas: tuple[st
         return None
     if isinstance(result, int):
         return Written(result, len(replicas), replicas)
-    outcome: Edited | Conflict | Unsuitable = _decode(result)
+    outcome: Edited | Conflict | InvalidValue = _decode(result)
     if isinstance(outcome, Conflict):
         return replace(outcome, acks=len(replicas), replicas=replicas)
     return replace(outcome, replicas=replicas)

@@ -11,13 +11,13 @@ from collections.abc import Callable
 
 import msgspec
 
-from kvstore.cluster.protocol.messages import Answer, Change, Request
+from kvstore.cluster.protocol.messages import Change, PeerResult, Request
 
-Answers = list[tuple[int, Answer]]
+Replies = list[tuple[int, PeerResult]]
 """(slot of the replica, what came from it), in the order of arrival."""
 
 
-class Ask(msgspec.Struct, frozen=True, gc=False):
+class SendRequest(msgspec.Struct, frozen=True, gc=False):
     """Ask replicas, and go on when `needed` have granted, or no longer can."""
 
     request: Request
@@ -26,7 +26,7 @@ class Ask(msgspec.Struct, frozen=True, gc=False):
     """Whom to ask; None is every replica of the key."""
     value_from: int | None = None
     """For a Read of ballots: the one replica that sends its value with them."""
-    grants: Callable[[Answer], bool] | None = None
+    grants: Callable[[PeerResult], bool] | None = None
     """Which answers grant; None is the kind of reply that the request names."""
     hedge: bool = False
     """Go on after a moment even without enough, so that others can be asked."""
@@ -49,4 +49,4 @@ class Propose(msgspec.Struct, frozen=True, gc=False):
     needed: int
 
 
-Step = Ask | Pause | Propose
+Step = SendRequest | Pause | Propose

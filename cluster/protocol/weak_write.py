@@ -26,9 +26,9 @@ import msgspec
 from kvstore.cluster.model.changes import Merge
 from kvstore.cluster.model.requests import Unknown, Written
 from kvstore.cluster.protocol.extra_replication import Spread
-from kvstore.cluster.protocol.messages import Accept, Accepted, Answer, Lost, Outcome, Refused, Settled
+from kvstore.cluster.protocol.messages import Accept, Accepted, NoReply, Outcome, PeerResult, Refused, Settled
 from kvstore.cluster.protocol.quorum import Votes
-from kvstore.cluster.protocol.steps import Answers, Ask, Pause, Propose, Step
+from kvstore.cluster.protocol.steps import Pause, Propose, Replies, SendRequest, Step
 from kvstore.storage.ballot import BALLOT_MAX, NONE
 from kvstore.storage.record import Record
 
@@ -94,7 +94,7 @@ class WeakWrite:
         """What replicas are asked first. May have been sent before run() by whoever says so in may_be_applied."""
         return Accept(self.key, self.record, NONE, yielding=True)
 
-    def run(self) -> Generator[Step, Answers, Taken | Stuck | Outrun]:
+    def run(self) -> Generator[Step, Replies, Taken | Stuck | Outrun]:
         """The whole conversation."""
         yielding = True
         attempt = 0
@@ -127,20 +127,20 @@ class WeakWrite:
             return len(self.taken) >= self.needed
         return self._votes([slot for slot in self._slots if self._name_of(slot) in self.taken]) >= self.needed
 
-    def _may_begin_anew(self, answers: Answers) -> bool:
+    def _may_begin_anew(self, answers: Replies) -> bool:
         """Whether a record from afar stands in the way, and no replica has the write, nor could take it any more."""
         refusals = [answer for _, answer in answers if type(answer) is Refused]
         if self.may_be_applied or not any(map(self.is_from_afar, refusals)):
             return False
         return all(refusal.highest > self.record.ballot for refusal in refusals)
 
-    def _accept(self, yielding: bool) -> Generator[Step, Answers, Answers]:
+    def _accept(self, yielding: bool) -> Generator[Step, Replies, Replies]:
         before = self.may_be_applied
         self.may_be_applied = True
         accept = self.first_accept if yielding else Accept(self.key, self.record, NONE)
-        answers = yield Ask(accept, self.needed, grants=self.is_taken, hedge=True, hear_out=True)
+        answers = yield SendRequest(accept, self.needed, grants=self.is_taken, hedge=True, hear_out=True)
         kinds = [answer for _, answer in answers]
-        self.lost = [slot for slot, answer in answers if type(answer) is Lost]
+        self.lost = [slot for slot, answer in answers if type(answer) is NoReply]
         self.met_wrong_clock = self.met_wrong_clock or any(map(self.is_from_afar, kinds))
         surely_nowhere = len(answers) == self.replicas and all(
             is_surely_without(answer, self.record) for answer in kinds
@@ -150,7 +150,7 @@ class WeakWrite:
         self.must_be_kept = self.must_be_kept or any(self.stands_back(answer) for answer in kinds)
         return answers
 
-    def _merge(self) -> Generator[Step, Answers, Outcome]:
+    def _merge(self) -> Generator[Step, Replies, Outcome]:
         before = self.may_be_applied
         self.may_be_applied = True
         # A Propose is sent its outcome where an Ask is sent answers.
@@ -175,22 +175,22 @@ class WeakWrite:
         is_this_write = found is not None and found.value_origin == self.record.origin
         return found.origin if found is not None and is_this_write else self.record.origin
 
-    def _spread(self, settled: Record) -> Generator[Step, Answers, None]:
+    def _spread(self, settled: Record) -> Generator[Step, Replies, None]:
         """The key is settled on something newer on a majority, but more replicas were asked for."""
         slots = yield from Spread(
             self.key, settled, needed=self.needed, majority=self.majority, votes=self._votes
         ).run()
         self.taken.update(map(self._name_of, slots))
 
-    def is_taken(self, answer: Answer) -> bool:
+    def is_taken(self, answer: PeerResult) -> bool:
         """Whether this answer acknowledges the write."""
         return is_taken(answer, self.record) and not self.is_from_afar(answer)
 
-    def stands_back(self, answer: Answer) -> bool:
+    def stands_back(self, answer: PeerResult) -> bool:
         """Whether a merge round has to bring the write in at this replica."""
         return type(answer) is Refused and not self.is_taken(answer)
 
-    def is_from_afar(self, answer: Answer) -> bool:
+    def is_from_afar(self, answer: PeerResult) -> bool:
         """Whether the replica holds what only a clock that is wrong can have written."""
         return type(answer) is Refused and answer.origin > self._horizon(self.record.ballot)
 
@@ -198,7 +198,7 @@ class WeakWrite:
         return settled is not None and settled.origin > self._horizon(self.record.ballot)
 
 
-def is_taken(answer: Answer, record: Record) -> bool:
+def is_taken(answer: PeerResult, record: Record) -> bool:
     """Whether the replica has the weak record on disk, or a newer weak record that supersedes it.
 
     Superseded counts only by a newer *weak* record: that one is itself never dropped without being kept aside,
@@ -209,11 +209,11 @@ def is_taken(answer: Answer, record: Record) -> bool:
     return type(answer) is Refused and answer.weak and answer.origin >= record.origin
 
 
-def is_surely_without(answer: Answer, record: Record) -> bool:
+def is_surely_without(answer: PeerResult, record: Record) -> bool:
     """Whether the replica surely did not accept it by this message: it refused, could not, or was never asked.
 
     That it holds this very write (superseded by itself) says the contrary.
     """
-    if type(answer) is Lost:
+    if type(answer) is NoReply:
         return not answer.sent
     return type(answer) is not Accepted and not (type(answer) is Refused and answer.origin == record.origin)

@@ -8,10 +8,10 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
-from kvstore.cluster.coordination.services import Parts
+from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.link.transport import ask
 from kvstore.cluster.membership import epochs
-from kvstore.cluster.membership.health import Bar
+from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.membership.steps import Join, Replace, Step, with_step
 from kvstore.cluster.membership.topology import Member, Phase, Topology
 from kvstore.cluster.model.consistency import majority
@@ -38,7 +38,7 @@ class Admin:
     """One node's."""
 
     def __init__(
-        self, parts: Parts, register: TopologyRegister, mover: Mover, learn: Callable[[Topology], None]
+        self, parts: NodeServices, register: TopologyRegister, mover: Mover, learn: Callable[[Topology], None]
     ) -> None:
         self._parts = parts
         self._register = register
@@ -121,7 +121,7 @@ class Admin:
 
         def older() -> list[int]:
             alive = filter(parts.context.transport.is_alive, parts.topology().by_slot)
-            return [slot for slot in alive if not parts.context.roster.can_move(slot)]
+            return [slot for slot in alive if not parts.context.peer_health.can_move(slot)]
 
         await until(lambda: not older(), SILENCE_S)
         topology = parts.topology()
@@ -161,7 +161,7 @@ class Admin:
         weights = dict[int, Weighed]()
 
         async def weigh(partition: int) -> None:
-            for slot in context.roster.readable(topology.homes[partition]):
+            for slot in context.peer_health.readable(topology.homes[partition]):
                 if isinstance(answer := await ask(context.transport, slot, Weigh(partition), WEIGH_S), Weighed):
                     weights[partition] = answer
                     return
@@ -250,7 +250,7 @@ class Admin:
         if slow := topology.by_slot.keys() - reports.keys() - set(self._dead(topology)):
             names = ", ".join(topology.names(slow))
             raise ChangeUnavailable(f"Alive, but too slow to answer: {names}. Nothing was changed; try again")
-        whole = [slot for slot, report in reports.items() if not report.fitness & Bar.RECOVERING]
+        whole = [slot for slot, report in reports.items() if not report.fitness & HealthFlag.RECOVERING]
         voting = [slot for slot in whole if reports[slot].is_voting]
         can_decide = len(set(voting).intersection(topology.electorate)) >= majority(len(topology.electorate))
         move = topology.move

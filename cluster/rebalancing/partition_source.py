@@ -9,9 +9,9 @@ from zlib import crc32
 import msgspec
 import structlog
 
-from kvstore.cluster.coordination.services import Parts
+from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.monitors.disk import Reclaiming
-from kvstore.cluster.protocol.messages import Reply, Respond, Unfit
+from kvstore.cluster.protocol.messages import PeerReply, Respond, Unhealthy
 from kvstore.cluster.protocol.rebalancing_messages import (
     Done,
     Fetch,
@@ -43,7 +43,7 @@ log = structlog.get_logger()
 class Holdings:
     """One replica's."""
 
-    def __init__(self, parts: Parts, pace: Pace) -> None:
+    def __init__(self, parts: NodeServices, pace: Pace) -> None:
         self._parts = parts
         self._pace = pace
         self._reclaiming = Reclaiming(parts.engine, parts.commits, parts.tasks)
@@ -55,23 +55,23 @@ class Holdings:
         reason = self._why_not(request.partition)
         whole_before = relearning.made_whole
         try:
-            reply = await self._reply(request) if reason is None else Unfit(reason)
+            reply = await self._reply(request) if reason is None else Unhealthy(reason)
         except StorageError as error:
-            reply = Unfit(str(error))
+            reply = Unhealthy(str(error))
         reason = "a record was damaged" if relearning.made_whole != whole_before else self._why_not(request.partition)
-        respond(token, reply if reason is None else Unfit(reason))
+        respond(token, reply if reason is None else Unhealthy(reason))
 
     def _why_not(self, partition: int) -> str | None:
         parts = self._parts
         if any(parts.trees.partition_of(key) == partition for key in parts.replica.states.damaged):
             return "a record is damaged"
-        return parts.why_no_replica(partition) or parts.fitness.why_not(partition, reads=True)
+        return parts.no_replica_reason(partition) or parts.health.why_not(partition, reads=True)
 
-    async def _reply(self, request: StreamRequest) -> Reply:
+    async def _reply(self, request: StreamRequest) -> PeerReply:
         parts = self._parts
         partition = request.partition
         places = parts.trees.places_of(partition)
-        marks = parts.marks
+        marks = parts.watermarks
         whole = parts.replica.partitions
         match request:
             case Survey(after=after, limit=limit):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 
-from kvstore.cluster.membership.health import WORDS, Bar
+from kvstore.cluster.membership.health import WORDS, HealthFlag
 from kvstore.cluster.membership.topology import Move, Phase, Topology
 from kvstore.cluster.model.consistency import majority
 from kvstore.cluster.protocol.rebalancing_messages import Reported
@@ -62,7 +62,7 @@ def obstacles(topology: Topology, reports: Reports) -> Iterator[str]:
 def _why_not_ready(topology: Topology, report: Reported, reports: Reports) -> str | None:
     """Why a member can't take partitions now."""
     if report.fitness:
-        return "; ".join(WORDS[bar] for bar in Bar(report.fitness))
+        return "; ".join(WORDS[bar] for bar in HealthFlag(report.fitness))
     if topology.move is None or topology.move.phase is not Phase.ADMITTING:
         return None
     if not report.is_tidy:

@@ -11,12 +11,12 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from kvstore.cluster.coordination.hints import Hints
-from kvstore.cluster.coordination.services import Parts
+from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.coordination.writing.displaced_writes import MergeBack
 from kvstore.cluster.link.transport import ask
 from kvstore.cluster.membership.epochs import advanced
 from kvstore.cluster.membership.topology import Phase, Topology
-from kvstore.cluster.protocol.messages import Respond, Unfit
+from kvstore.cluster.protocol.messages import Respond, Unhealthy
 from kvstore.cluster.protocol.rebalancing_messages import Report, Reported
 from kvstore.cluster.rebalancing import readiness
 from kvstore.cluster.rebalancing.outcomes import ChangeError
@@ -41,7 +41,7 @@ class Mover:
 
     def __init__(
         self,
-        parts: Parts,
+        parts: NodeServices,
         register: TopologyRegister,
         pace: Pace,
         hints: Hints,
@@ -102,7 +102,7 @@ class Mover:
 
         def tell() -> None:
             is_same = parts.topology() is topology
-            respond(token, self._reported(topology, request) if is_same else Unfit("it is in another epoch"))
+            respond(token, self._reported(topology, request) if is_same else Unhealthy("it is in another epoch"))
 
         parts.commits.when(parts.commits.ticket, tell)
 
@@ -111,7 +111,7 @@ class Mover:
         stream = self._stream
         is_quiet = all(conversation.epoch >= topology.epoch for conversation in parts.context.sweeper)
         return Reported(
-            fitness=parts.fitness.bars,
+            fitness=parts.health.bars,
             is_voting=not self._register.is_forgotten,
             is_tidy=self._shedding is None or self._shedding.done(),
             is_quiet=is_quiet and not self._are_watches_behind(),
@@ -141,14 +141,17 @@ class Mover:
         while True:
             await asyncio.sleep(LOOK_S if parts.topology().move or register.is_forgotten else IDLE_LOOK_S)
             topology = parts.topology()
-            if parts.fitness.why_no_writes(needs_room=False) is not None:
+            if parts.health.why_no_writes(needs_room=False) is not None:
                 continue
             with suppress(EpochEnded, ChangeError):
                 if register.is_forgotten:
                     await register.relearn(self._above_all)
                 if was_open and register.is_open:  # whoever proposed it has died
                     await register.change(topology)
-                if topology.move is not None and parts.context.roster.primary_of(topology.electorate) == parts.slot:
+                if (
+                    topology.move is not None
+                    and parts.context.peer_health.primary_of(topology.electorate) == parts.slot
+                ):
                     await self._step(topology)
             was_open = register.is_open
 
@@ -168,7 +171,7 @@ class Mover:
     async def reports(self, topology: Topology, request: Report | None = None) -> Reports:
         """Of all members that answer in that epoch. Raises EpochEnded."""
         context = self._parts.context
-        slots = list(filter(context.roster.can_move, topology.by_slot))
+        slots = list(filter(context.peer_health.can_move, topology.by_slot))
         answers = await asyncio.gather(*(ask(context.transport, slot, request or Report(), ANSWER_S) for slot in slots))
         if self._parts.topology() is not topology:
             raise EpochEnded

@@ -24,7 +24,7 @@ from zlib import crc32
 
 import msgspec
 
-from kvstore.cluster.coordination.services import Parts
+from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.link.transport import ask
 from kvstore.cluster.model.changes import RENEW, Merge
 from kvstore.cluster.model.consistency import majority
@@ -40,7 +40,7 @@ from kvstore.cluster.protocol.messages import (
     Request,
     Settled,
     UnderEpoch,
-    Unfit,
+    Unhealthy,
 )
 from kvstore.cluster.protocol.rebalancing_messages import Done, Fetch, Fetched, RaiseMarks, Survey, Surveyed
 from kvstore.cluster.rebalancing.partition_source import size_of
@@ -85,11 +85,11 @@ _decode_states = msgspec.msgpack.Decoder(list[ReplicaState | None]).decode
 class Stream:
     """What one node streams in one epoch."""
 
-    def __init__(self, parts: Parts, pace: Pace) -> None:
+    def __init__(self, parts: NodeServices, pace: Pace) -> None:
         self._parts = parts
         self._pace = pace
         self._topology = parts.topology()
-        self._roster = parts.context.roster
+        self._roster = parts.context.peer_health
         noted = parts.engine.facts.get(STREAMED)
         streamed = msgspec.msgpack.decode(noted, type=Streamed) if noted else Streamed(0)
         self.streamed = streamed if streamed.epoch == self._topology.epoch else Streamed(self._topology.epoch)
@@ -218,7 +218,7 @@ class Stream:
         granted: dict[int, Granting] = {}
         for slot, answer in zip(asked, answers, strict=True):
             if not isinstance(answer, kind):
-                why = answer.reason if isinstance(answer, Unfit) else "it does not answer"
+                why = answer.reason if isinstance(answer, Unhealthy) else "it does not answer"
                 raise _Waits(f"{self._topology.name_of(slot)}: {why}")
             granted[slot] = answer
         return granted

@@ -15,15 +15,25 @@ from functools import partial
 
 import msgspec
 
-from kvstore.cluster.coordination.driver import Context, Drive
-from kvstore.cluster.coordination.services import Parts
+from kvstore.cluster.coordination.driver import ProtocolContext, ProtocolDriver
+from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.link.connections import LOST_UNSENT, OnAnswer
 from kvstore.cluster.membership.steps import Step
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.changes import SETTLE, Compute, Settle
 from kvstore.cluster.model.consistency import majority
 from kvstore.cluster.protocol.acceptor import Acceptor
-from kvstore.cluster.protocol.messages import Accept, Held, OnTopology, Prepare, Read, Reply, Request, Respond, Unfit
+from kvstore.cluster.protocol.messages import (
+    Accept,
+    Held,
+    OnTopology,
+    PeerReply,
+    Prepare,
+    Read,
+    Request,
+    Respond,
+    Unhealthy,
+)
 from kvstore.cluster.protocol.prepared import PreparedBallots
 from kvstore.cluster.protocol.proposer import Chosen, Proposer, Refuted, Uncertain
 from kvstore.cluster.rebalancing.outcomes import ChangeUnavailable, ChangeUnknown
@@ -57,13 +67,13 @@ _decode_votes = msgspec.msgpack.Decoder(tuple[int, ReplicaState]).decode
 class TopologyRegister:
     """One member's side of it, as acceptor and as proposer."""
 
-    def __init__(self, parts: Parts, learn: Callable[[Topology], None]) -> None:
+    def __init__(self, parts: NodeServices, learn: Callable[[Topology], None]) -> None:
         """learn is told of a topology that is chosen."""
         self._parts = parts
         self._learn = learn
         self._acceptor = Acceptor()
         usual = parts.context
-        self._context = Context(_ToCells(usual), usual.ballots, usual.clock, usual.random, usual.roster)
+        self._context = ProtocolContext(_ToCells(usual), usual.ballots, usual.clock, usual.random, usual.peer_health)
         noted = parts.engine.facts.get(CELL)
         self._epoch, self._state = _decode_votes(noted) if noted else (0, ReplicaState())
         self.is_forgotten = bool(parts.engine.facts.get(FORGOTTEN))
@@ -84,9 +94,9 @@ class TopologyRegister:
         """Decides; respond(token, reply) follows when that is on disk."""
         request = message.request
         commits = self._parts.commits
-        reply: Reply
+        reply: PeerReply
         if (reason := self._why_not(request.key)) is not None:
-            reply = Unfit(reason)
+            reply = Unhealthy(reason)
         elif isinstance(request, Read):
             reply = Held(self.state.record, False)
         else:
@@ -105,7 +115,7 @@ class TopologyRegister:
             return "it is in another epoch"
         if self.is_forgotten:
             return "it lost its memory, and has not learned its votes anew"
-        return self._parts.fitness.why_no_writes(needs_room=False)
+        return self._parts.health.why_no_writes(needs_room=False)
 
     def _keep(self, state: ReplicaState) -> None:
         self._epoch = self._parts.topology().epoch
@@ -120,7 +130,7 @@ class TopologyRegister:
 
         Raises EpochEnded where it holds a topology, ChangeUnavailable or ChangeUnknown.
         """
-        if (reason := self._parts.fitness.why_no_writes(needs_room=False)) is not None:
+        if (reason := self._parts.health.why_no_writes(needs_room=False)) is not None:
             raise ChangeUnavailable(f"This node can't propose anything: {reason}. Nothing was changed; ask another")
 
         def applied(value: bytes | None, _: int) -> bytes | None:
@@ -170,7 +180,9 @@ class TopologyRegister:
         ended: asyncio.Future[Chosen | Refuted | Uncertain | None] = asyncio.get_running_loop().create_future()
         if self._parts.topology() is topology:
             on_end = partial(settle, ended)
-            Drive(self._context, proposer.key, proposer.run(), slots, deadline_s, on_end, partial(on_end, None)).start()
+            ProtocolDriver(
+                self._context, proposer.key, proposer.run(), slots, deadline_s, on_end, partial(on_end, None)
+            ).start()
             await ended
         if self._parts.topology() is not topology:
             raise EpochEnded
@@ -192,7 +204,7 @@ class TopologyRegister:
         """Tries a round without this member, as repair/amnesia/rounds.py does for a key. Raises EpochEnded."""
         topology = self._parts.topology()
         own = self._parts.slot
-        roster = self._context.roster
+        roster = self._context.peer_health
         size = len(topology.electorate)
         others = tuple(slot for slot in topology.electorate if slot != own)
         needed = size - majority(size) + 1 if own in topology.electorate else majority(size)
@@ -212,7 +224,7 @@ class TopologyRegister:
 class _ToCells:
     """The Transport by which a proposer's requests come to cells, and not to replicas."""
 
-    def __init__(self, context: Context) -> None:
+    def __init__(self, context: ProtocolContext) -> None:
         self._context = context
 
     def send(self, slot: int, request: Request, on_answer: OnAnswer) -> None:
@@ -223,7 +235,7 @@ class _ToCells:
             asyncio.get_running_loop().call_soon(on_answer, slot, LOST_UNSENT)
 
     def is_alive(self, slot: int) -> bool:
-        return self._context.roster.can_move(slot)
+        return self._context.peer_health.can_move(slot)
 
 
 def _key_of(topology: Topology) -> bytes:

@@ -19,9 +19,9 @@ from functools import partial
 
 import structlog
 
-from kvstore.cluster.coordination.services import Parts
-from kvstore.cluster.membership.health import Bar
-from kvstore.cluster.protocol.messages import Held, Read, Respond, Unfit
+from kvstore.cluster.coordination.services import NodeServices
+from kvstore.cluster.membership.health import HealthFlag
+from kvstore.cluster.protocol.messages import Held, Read, Respond, Unhealthy
 from kvstore.cluster.protocol.repair_messages import Inventoried, Inventory, PromiseRaised, RaisePromise
 from kvstore.cluster.recovery.plan import compare, copies_of, end_of
 from kvstore.cluster.recovery.rounds import Rounds
@@ -69,7 +69,7 @@ class Progress:
 class Recovery:
     """The recovery of one node."""
 
-    def __init__(self, parts: Parts, rounds: Rounds, on_done: Callable[[], None]) -> None:
+    def __init__(self, parts: NodeServices, rounds: Rounds, on_done: Callable[[], None]) -> None:
         """on_done is called when all is learned anew and the bar has fallen."""
         self._rounds = rounds
         self._on_done = on_done
@@ -77,9 +77,9 @@ class Recovery:
         self._commits = parts.commits
         self._partitions = parts.replica.partitions
         self._relearning = parts.replica.relearning
-        self._marks = parts.marks
+        self._marks = parts.watermarks
         self._trees = parts.trees
-        self._fitness = parts.fitness
+        self._fitness = parts.health
         self._ballots = parts.context.ballots
         self._clock = parts.context.clock
         self._tasks = parts.tasks
@@ -121,7 +121,7 @@ class Recovery:
     def _bar_all(self) -> None:
         topology = self._topology()
         self._fitness.recovering = {one for one in range(topology.partitions) if topology.keeps(self._parts.slot, one)}
-        self._fitness.bar(Bar.RECOVERING, self._words())
+        self._fitness.bar(HealthFlag.RECOVERING, self._words())
 
     def _words(self) -> str:
         done = ""
@@ -156,13 +156,13 @@ class Recovery:
             self._is_running = False
         told = "this node has recovered and takes part again; weak writes that only the lost folder had are lost"
         log.warning(told, **asdict(self.progress))
-        self._fitness.clear(Bar.RECOVERING)
+        self._fitness.clear(HealthFlag.RECOVERING)
         self._on_done()
 
     async def _report(self) -> None:
         beats = 0
         while True:
-            self._fitness.bar(Bar.RECOVERING, self._words())
+            self._fitness.bar(HealthFlag.RECOVERING, self._words())
             beats += 1
             if beats % int(REPORT_S) == 0:
                 log.warning("recovering", state=self._words())
@@ -171,7 +171,7 @@ class Recovery:
     async def _work_on(self, partition: int) -> None:
         """Until the partition is recovered, unless all begins anew."""
         while not self._must_begin_anew and not await self._recovered(partition):
-            self._fitness.bar(Bar.RECOVERING, self._words())
+            self._fitness.bar(HealthFlag.RECOVERING, self._words())
             await asyncio.sleep(RETRY_S)
         self._waits.pop(partition, None)
         if not self._must_begin_anew:
@@ -193,9 +193,9 @@ class Recovery:
     # -- one partition -----------------------------------------------------------------------------------------
 
     async def _recover(self, partition: int) -> None:
-        if not self._parts.holds(partition):
+        if not self._parts.holds_partition(partition):
             return  # it has just moved: whoever still asks here needs a majority of its new replicas, too
-        others = self._parts.others(partition)
+        others = self._parts.other_replicas(partition)
         if not others:
             self.progress.partitions_lost += 1
             await self._commits.wait(self._partitions.raise_promise(partition, self._rounds.above_all()))
@@ -284,7 +284,7 @@ class Recovery:
         return None
 
     async def _settle(self, partition: int, key: bytes, ballot: int) -> bool:
-        settled = await self._rounds.settle(key, self._parts.others(partition), ballot)
+        settled = await self._rounds.settle(key, self._parts.other_replicas(partition), ballot)
         if settled is None:
             return False
         await self._commits.wait(await self._relearning.restore({key: settled.record}, settled.promised))
@@ -309,23 +309,23 @@ class Witness:
     what it holds. Both are answered when what they show is on disk.
     """
 
-    def __init__(self, parts: Parts) -> None:
+    def __init__(self, parts: NodeServices) -> None:
         self._parts = parts
 
     def handle(self, request: RaisePromise | Inventory, respond: Respond, token: int) -> None:
         """Answers a replica that recovers."""
         parts = self._parts
         partition = request.partition
-        reason = parts.why_no_replica(partition) or parts.fitness.why_not(partition, reads=False)
+        reason = parts.no_replica_reason(partition) or parts.health.why_not(partition, reads=False)
         if reason is not None:
-            respond(token, Unfit(reason))
+            respond(token, Unhealthy(reason))
         elif isinstance(request, Inventory):
             parts.tasks.spawn(self._list(request, respond, token), "list for a replica that recovers")
         elif request.ballot >= parts.context.ballots.credible_max:
-            respond(token, Unfit("a ballot lies more than a year ahead; the clock of its node is wrong"))
+            respond(token, Unhealthy("a ballot lies more than a year ahead; the clock of its node is wrong"))
         else:
             ticket = parts.replica.partitions.raise_promise(partition, request.ballot)
-            floor = parts.marks.floors.get(partition, NONE)
+            floor = parts.watermarks.floors.get(partition, NONE)
             parts.commits.when(ticket, partial(respond, token, PromiseRaised(floor)))
 
     async def _list(self, inventory: Inventory, respond: Respond, token: int) -> None:
@@ -336,6 +336,6 @@ class Witness:
             page = await parts.engine.rows(*parts.trees.places_of(inventory.partition), inventory.after, limit)
         except StorageError as error:
             log.error("rows can't be listed for a replica that recovers", error=str(error))
-            respond(token, Unfit(str(error)))
+            respond(token, Unhealthy(str(error)))
         else:
             respond(token, Inventoried(page.rows, page.complete))

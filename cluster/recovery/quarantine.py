@@ -21,8 +21,8 @@ from collections.abc import Awaitable, Callable, Mapping
 import msgspec
 import structlog
 
-from kvstore.cluster.coordination.services import Parts
-from kvstore.cluster.membership.health import Bar
+from kvstore.cluster.coordination.services import NodeServices
+from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.recovery.partition_recovery import Recovery
 from kvstore.cluster.recovery.rounds import Rounds
 from kvstore.cluster.runtime.clock import Clock
@@ -47,7 +47,9 @@ _decode = msgspec.msgpack.Decoder(dict[bytes, str]).decode
 class Quarantine:
     """The damaged keys of one replica, and the task that recovers them."""
 
-    def __init__(self, parts: Parts, rounds: Rounds, recovery: Recovery, lose_all: Callable[[str], None]) -> None:
+    def __init__(
+        self, parts: NodeServices, rounds: Rounds, recovery: Recovery, lose_all: Callable[[str], None]
+    ) -> None:
         """lose_all(reason) sends the whole node into recovery: a row was lost, and nobody can say of which key."""
         self._rounds = rounds
         self._recovery = recovery
@@ -57,11 +59,11 @@ class Quarantine:
         self._states = parts.replica.states
         self._relearning = parts.replica.relearning
         self._trees = parts.trees
-        self._fitness = parts.fitness
+        self._fitness = parts.health
         self._tasks = parts.tasks
         self._topology = parts.topology
-        self._others = parts.others
-        self._holds = parts.holds
+        self._others = parts.other_replicas
+        self._holds = parts.holds_partition
         noted = parts.engine.facts.get(QUARANTINE)
         self._noted: dict[bytes, str] = _decode(noted) if noted else {}
         self._under_way: set[bytes] = set()
@@ -130,7 +132,7 @@ class Quarantine:
         """Recovers what is damaged, for ever."""
         while True:
             await asyncio.sleep(INTERVAL_S)
-            if self._fitness.bars & (Bar.UNVERIFIED | Bar.RECOVERING):
+            if self._fitness.bars & (HealthFlag.UNVERIFIED | HealthFlag.RECOVERING):
                 continue  # it learns all of its keys anew then
             if any(key not in self._states.damaged for key in self._noted):
                 self._noted = {key: reason for key, reason in self._noted.items() if key in self._states.damaged}

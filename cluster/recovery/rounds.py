@@ -12,12 +12,12 @@ from collections.abc import Callable, Collection
 from functools import partial
 from typing import NamedTuple
 
-from kvstore.cluster.coordination.driver import Drive
-from kvstore.cluster.coordination.services import Parts
+from kvstore.cluster.coordination.driver import ProtocolDriver
+from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.link.transport import ask
 from kvstore.cluster.model.changes import SETTLE
 from kvstore.cluster.model.consistency import majority
-from kvstore.cluster.protocol.messages import Answer, Request
+from kvstore.cluster.protocol.messages import PeerResult, Request
 from kvstore.cluster.protocol.prepared import PreparedBallots
 from kvstore.cluster.protocol.proposer import Chosen, Proposer, Refuted, Uncertain
 from kvstore.cluster.runtime.ballot_clock import RESERVE_MS
@@ -44,7 +44,7 @@ class Settlement(NamedTuple):
 class Rounds:
     """Asks the others."""
 
-    def __init__(self, parts: Parts, clock_offset_max_s: float) -> None:
+    def __init__(self, parts: NodeServices, clock_offset_max_s: float) -> None:
         self._parts = parts
         self._context = parts.context
         self._topology = parts.topology
@@ -95,7 +95,7 @@ class Rounds:
         below = self._context.random.randrange
         ballots.absorb(ballot_of(unix_ms_of(ballots.highest) + below(1, ASIDE_MS_MAX), below(COUNTERS_MAX), 0))
 
-    async def ask(self, slot: int, request: Request) -> Answer:
+    async def ask(self, slot: int, request: Request) -> PeerResult:
         """One message to one replica; Lost when nothing came in time."""
         return await ask(self._context.transport, slot, request, ANSWER_S)
 
@@ -114,7 +114,9 @@ class Rounds:
         ended: asyncio.Future[Chosen | Refuted | Uncertain | None] = asyncio.get_running_loop().create_future()
         deadline_s = self._context.clock.monotonic_s() + SETTLE_S
         end = partial(settle, ended)
-        Drive(self._context, key, proposer.run(), slots, deadline_s, end, partial(end, None), topology, votes).start()
+        ProtocolDriver(
+            self._context, key, proposer.run(), slots, deadline_s, end, partial(end, None), topology, votes
+        ).start()
         result = await ended
         return (
             Settlement(result.record, highest) if isinstance(result, Refuted) and self._topology() is topology else None

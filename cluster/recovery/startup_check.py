@@ -14,11 +14,11 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable
 from enum import Enum, IntEnum
 
-from kvstore.cluster.membership.health import Bar
+from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.model.consistency import majority
 from kvstore.cluster.protocol.messages import Remembered
 
-NO_BARS = Bar(0)
+NO_BARS = HealthFlag(0)
 UNVERIFIED_FROM = "unverified_from"
 """The fact that says with which commit sequence an unverified run began; empty once a run was verified. A folder that
 went back in time must not get past what the others remember by what it commits while it still asks."""
@@ -85,7 +85,7 @@ class Verification:
         self,
         slot: int,
         remembered: Remembered | None,
-        bars: Bar = NO_BARS,
+        bars: HealthFlag = NO_BARS,
         *,
         is_noted: bool = True,
         recall: int = Recall.FAINT,
@@ -100,12 +100,12 @@ class Verification:
         is_noted: whether that member has this one on its disk. One that has not may forget that it was asked, and say
         "nothing" to the next folder, too; so it has not answered. That it remembers more counts all the same.
         """
-        if bars & Bar.RECOVERING:
+        if bars & HealthFlag.RECOVERING:
             if self._is_all_that_is_left(slot):
                 self._answered.add(slot)
             return self.look()
         reason = self._contradiction(slot, remembered)
-        if reason is not None and bars & Bar.UNVERIFIED:
+        if reason is not None and bars & HealthFlag.UNVERIFIED:
             return self.look()
         if reason is not None:
             self.lose(reason)

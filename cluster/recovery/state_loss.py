@@ -28,8 +28,8 @@ from functools import partial
 
 import structlog
 
-from kvstore.cluster.coordination.services import Parts
-from kvstore.cluster.membership.health import Bar
+from kvstore.cluster.coordination.services import NodeServices
+from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.membership.peer_history import PEERS, PeerMemory
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.protocol.messages import Alive, Heartbeat, Remembered
@@ -49,7 +49,7 @@ class Recollection:
 
     def __init__(
         self,
-        parts: Parts,
+        parts: NodeServices,
         *,
         place: str,
         clock_offset_max_s: float,
@@ -65,7 +65,7 @@ class Recollection:
         self._context = parts.context
         self._engine = engine
         self._commits = commits
-        self._fitness = parts.fitness
+        self._fitness = parts.health
         self._tasks = parts.tasks
         self._on_changed = on_changed
         self._on_lost = on_lost
@@ -100,7 +100,7 @@ class Recollection:
         self.recovery = Recovery(parts, self.rounds, self._recovered)
         self.quarantine = Quarantine(parts, self.rounds, self.recovery, self.lose)
         self.scrubbing = Scrubbing(engine, parts.context.clock, scrub_period_s, self.quarantine.found)
-        self._fitness.bar(Bar.UNVERIFIED, self.verification.question)
+        self._fitness.bar(HealthFlag.UNVERIFIED, self.verification.question)
 
     @staticmethod
     def _sets_if_copied(
@@ -125,10 +125,10 @@ class Recollection:
     def beaten_by(self, beat: Heartbeat) -> Remembered | None:
         """A peer has beaten; what it is to be told that was remembered of it before this run of its process."""
         told = self.peers.tell(beat.slot, beat.boot)
-        bars = Bar(beat.fitness)
-        if bars & Bar.RECOVERING:
+        bars = HealthFlag(beat.fitness)
+        if bars & HealthFlag.RECOVERING:
             self.peers.recovers(beat.slot, beat.boot)
-        elif bars & Bar.UNVERIFIED:
+        elif bars & HealthFlag.UNVERIFIED:
             self.peers.asked(beat.slot, beat.incarnation, beat.boot)
         else:
             self.peers.met(beat.slot, beat.incarnation, beat.boot, beat.commit_sequence)
@@ -157,7 +157,7 @@ class Recollection:
             return
         if slot in self._noted:
             self.recovery.heard(slot, alive.ballot, sent_s)
-        bars = Bar(alive.fitness)
+        bars = HealthFlag(alive.fitness)
         self._stand(
             self.verification.answered(slot, alive.remembered, bars, is_noted=alive.is_noted, recall=alive.recall)
         )
@@ -180,14 +180,14 @@ class Recollection:
 
     def entered(self, has_other_sets: bool) -> None:
         """The topology is another one. has_other_sets: so are the replica sets that this node is in."""
-        if has_other_sets and self._fitness.bars & Bar.RECOVERING:
+        if has_other_sets and self._fitness.bars & HealthFlag.RECOVERING:
             self.recovery.begin(self.verification.reason)
         self._stand(self.verification.look())
 
     def _stand(self, standing: Standing) -> None:
-        is_unverified = bool(self._fitness.bars & Bar.UNVERIFIED)
+        is_unverified = bool(self._fitness.bars & HealthFlag.UNVERIFIED)
         if standing is Standing.LOST:
-            if not self._fitness.bars & Bar.RECOVERING:
+            if not self._fitness.bars & HealthFlag.RECOVERING:
                 self._begin_recovery()
         elif is_unverified and standing is Standing.WHOLE:
             # On disk first, before all that it votes for: see `sequence`. On a full disk that may take for ever,
@@ -199,15 +199,15 @@ class Recollection:
             elif self._commits.held_up_by:
                 self._take_part()
         elif is_unverified and standing is Standing.UNVERIFIED:
-            self._fitness.bar(Bar.UNVERIFIED, self.verification.question)
+            self._fitness.bar(HealthFlag.UNVERIFIED, self.verification.question)
 
     def _verified(self) -> None:
         self._unverified_from = None
         self._take_part()
 
     def _take_part(self) -> None:
-        if self.verification.standing is Standing.WHOLE and self._fitness.bars & Bar.UNVERIFIED:
-            self._fitness.clear(Bar.UNVERIFIED)
+        if self.verification.standing is Standing.WHOLE and self._fitness.bars & HealthFlag.UNVERIFIED:
+            self._fitness.clear(HealthFlag.UNVERIFIED)
             self._on_changed()
 
     def _begin_recovery(self) -> None:
@@ -219,7 +219,7 @@ class Recollection:
         self._noted = set()  # another one: what is on its way to disk counts no more
         self._note_peers()
         self.recovery.begin(self.verification.reason)
-        self._fitness.clear(Bar.UNVERIFIED)
+        self._fitness.clear(HealthFlag.UNVERIFIED)
         self._on_changed()
 
     def _recovered(self) -> None:

@@ -12,7 +12,7 @@ from functools import partial
 
 import structlog
 
-from kvstore.cluster.protocol.messages import ReplicaRequest, Respond, Unfit
+from kvstore.cluster.protocol.messages import ReplicaRequest, Respond, Unhealthy
 from kvstore.cluster.replica.states import States
 from kvstore.cluster.runtime.tasks import Tasks, safely, settle
 from kvstore.storage.engine import Damaged, Engine, StorageError
@@ -52,7 +52,7 @@ class Loading:
             if reason is None:
                 self._handle(request, respond, token)
             else:
-                respond(token, Unfit(reason))
+                respond(token, Unhealthy(reason))
 
         self._bring(request.key, then)
         self._states.shrink()

@@ -13,7 +13,7 @@ from functools import partial
 
 import structlog
 
-from kvstore.cluster.membership.health import Fitness
+from kvstore.cluster.membership.health import NodeHealth
 from kvstore.cluster.protocol.acceptor import Acceptor, Decision
 from kvstore.cluster.protocol.disk_full import needs_room
 from kvstore.cluster.protocol.messages import (
@@ -25,16 +25,16 @@ from kvstore.cluster.protocol.messages import (
     DigestRead,
     Digests,
     Held,
+    PeerReply,
     Prepare,
     PrepareMany,
     PromisedMany,
     Read,
     ReplicaRequest,
-    Reply,
     Respond,
     Scan,
     Scanned,
-    Unfit,
+    Unhealthy,
 )
 from kvstore.cluster.protocol.prepared import summary_of
 from kvstore.cluster.protocol.proposer import is_plain_promise
@@ -45,7 +45,7 @@ from kvstore.cluster.replica.partition_operations import WholePartitions
 from kvstore.cluster.replica.record_cache import Entry
 from kvstore.cluster.replica.state_restorer import Relearning
 from kvstore.cluster.replica.states import Changed, States
-from kvstore.cluster.replica.watermarks import PartitionMarks
+from kvstore.cluster.replica.watermarks import PartitionWatermarks
 from kvstore.cluster.runtime.ballot_clock import BallotClock
 from kvstore.cluster.runtime.tasks import Tasks
 from kvstore.storage.ballot import NONE
@@ -70,8 +70,8 @@ class Replica:
         *,
         cache_bytes_max: int,
         trees: HashTrees,
-        marks: PartitionMarks,
-        fitness: Fitness,
+        marks: PartitionWatermarks,
+        fitness: NodeHealth,
         on_kept_aside: Callable[[bytes, Record], None],
     ) -> None:
         """on_kept_aside(key, record) is told, after it is on disk, of each weak record that was pushed out."""
@@ -96,7 +96,7 @@ class Replica:
         if self._fitness.bars:
             reason = self._why_not(request)
             if reason is not None:
-                respond(token, Unfit(reason))
+                respond(token, Unhealthy(reason))
                 return
         entry = self._cache.get(request.key)
         if entry is None:
@@ -263,12 +263,12 @@ class Replica:
         entry = self._cache.get(key)
         return entry.state if entry is not None and entry.ticket <= self._commits.committed else None
 
-    def _decide(self, request: Prepare | Accept, entry: Entry) -> Reply:
+    def _decide(self, request: Prepare | Accept, entry: Entry) -> PeerReply:
         """The reply, which may be sent after the commit of the entry's ticket."""
         state = entry.state
         highest = max(request.record.ballot, request.next_ballot) if type(request) is Accept else request.ballot  # type: ignore[union-attr]
         if highest >= self._clock.credible_max:
-            return Unfit("a ballot lies more than a year ahead; the clock of its node is wrong")
+            return Unhealthy("a ballot lies more than a year ahead; the clock of its node is wrong")
         self._clock.absorb(highest)
         if type(request) is Accept:
             if request.record.weak:
@@ -293,13 +293,13 @@ class Replica:
             self.gates.note(partition, ballot, "a write as old as the floor came late")
         return decision
 
-    def _reply(self, ticket: int, respond: Respond, token: int, reply: Reply) -> None:
+    def _reply(self, ticket: int, respond: Respond, token: int, reply: PeerReply) -> None:
         if ticket <= self._commits.committed:
             respond(token, reply)
         else:
             self._commits.when(ticket, partial(respond, token, reply))
 
-    async def scan(self, request: Scan) -> Reply:
+    async def scan(self, request: Scan) -> PeerReply:
         """A page of this replica's committed records; none where a record in its range takes part in nothing, for its
         row may be gone, and it must not look absent."""
         try:
@@ -312,15 +312,15 @@ class Replica:
                     break  # else one may have been read without its row that is out of quarantine by now
         except StorageError as error:
             log.error("a listing met a damaged record", prefix=repr(request.prefix), error=str(error))
-            return Unfit(str(error))
+            return Unhealthy(str(error))
         last = None if page.complete or not page.entries else page.entries[-1].key
         for key, reason in self.states.damaged.items():
             if key.startswith(request.prefix) and key > (request.after or b"") and (last is None or key <= last):
-                return Unfit(reason)
+                return Unhealthy(reason)
         return Scanned(page.entries, page.complete)
 
 
-def _told_nobody(token: int, reply: Reply) -> None:
+def _told_nobody(token: int, reply: PeerReply) -> None:
     """Whoever asked has been answered."""
 
 

@@ -11,7 +11,7 @@ from functools import partial
 from kvstore.cluster.protocol.acceptor import Decision
 from kvstore.cluster.replica.hash_trees import HashTrees, digest_of_record
 from kvstore.cluster.replica.record_cache import Entry, RecordCache
-from kvstore.cluster.replica.watermarks import PartitionMarks
+from kvstore.cluster.replica.watermarks import PartitionWatermarks
 from kvstore.storage.group_commit import GroupCommit
 from kvstore.storage.keyspace import hash_of
 from kvstore.storage.record import Record, ReplicaState
@@ -30,7 +30,7 @@ class States:
         self,
         commits: GroupCommit,
         trees: HashTrees,
-        marks: PartitionMarks,
+        marks: PartitionWatermarks,
         cache_bytes_max: int,
         on_kept_aside: Callable[[bytes, Record], None],
     ) -> None:

@@ -18,7 +18,7 @@ _FLOOR = "floor/"
 _PROMISE = "promise/"
 
 
-class PartitionMarks:
+class PartitionWatermarks:
     """The marks of this node's partitions."""
 
     def __init__(self, partition_of: Callable[[bytes], int], facts: Mapping[str, bytes]) -> None:

@@ -7,9 +7,9 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 
 from kvstore.cluster.link.transport import Transport
-from kvstore.cluster.protocol.messages import Answer, Request
+from kvstore.cluster.protocol.messages import PeerResult, Request
 
-Answers = dict[int, Answer]
+Answers = dict[int, PeerResult]
 
 
 class Refusal(Exception):
@@ -28,7 +28,7 @@ async def ask_all(
     stragglers_s: float,
 ) -> Answers:
     """By slot, the answers that have come in time. stragglers_s: how much of it is left once they suffice."""
-    coming: asyncio.Queue[tuple[int, Answer]] = asyncio.Queue()
+    coming: asyncio.Queue[tuple[int, PeerResult]] = asyncio.Queue()
     for slot, request in requests.items():
         transport.send(slot, request, lambda slot, answer: coming.put_nowait((slot, answer)))
     answers: Answers = {}

@@ -8,8 +8,8 @@ from tempfile import SpooledTemporaryFile
 
 from msgspec import msgpack
 
-from kvstore.cluster.coordination.services import Parts
-from kvstore.cluster.protocol.messages import Reply, Respond, Scan, Scanned, Unfit
+from kvstore.cluster.coordination.services import NodeServices
+from kvstore.cluster.protocol.messages import PeerReply, Respond, Scan, Scanned, Unhealthy
 from kvstore.cluster.protocol.snapshot_messages import CutPage, DropCut, Noted, Pause, ReadCut, Resume, SnapshotRequest
 from kvstore.cluster.replica.replica import SCAN_VALUE_BYTES_MAX
 from kvstore.storage.ballot import NONE
@@ -23,7 +23,7 @@ CUTS_MAX = 8
 MEMORY_BYTES_MAX = 16 << 20
 """Of one cut's old records; more go to a file without a name."""
 PAGE_KEYS = 2_000
-GONE = Unfit("it does not have the snapshot")
+GONE = Unhealthy("it does not have the snapshot")
 
 _decode = msgpack.Decoder(Record).decode
 
@@ -84,7 +84,7 @@ class Cut:
 class Cuts:
     """One replica's."""
 
-    def __init__(self, parts: Parts, folder: str | None) -> None:
+    def __init__(self, parts: NodeServices, folder: str | None) -> None:
         self._parts = parts
         self._folder = folder
         self._now_s = parts.context.clock.monotonic_s
@@ -102,16 +102,16 @@ class Cuts:
         name = request.snapshot
         spawn = self._parts.tasks.spawn
         cut = self._cuts.get(name)
-        fitness = self._parts.fitness
+        fitness = self._parts.health
         if isinstance(request, DropCut):
             self._drop(name)
             self.saved_ms = self._parts.context.ballots.now_ms() if request.is_saved else self.saved_ms
             respond(token, Noted())
         elif reason := fitness.why_no_reads():
             self._drop(name)
-            respond(token, Unfit(reason))
+            respond(token, Unhealthy(reason))
         elif not isinstance(request, Resume) and request.epoch != self._parts.topology().epoch:
-            respond(token, Unfit("the members are changing"))
+            respond(token, Unhealthy("the members are changing"))
         elif isinstance(request, Pause):
             self._pause(name, respond, token)
         elif cut is None or cut.resumed.is_set() == isinstance(request, Resume):
@@ -123,7 +123,7 @@ class Cuts:
     def _pause(self, name: str, respond: Respond, token: int) -> None:
         """Two pauses at once would wait for each other, at different members."""
         if name in self._cuts or not all(cut.resumed.is_set() for cut in self._cuts.values()):
-            respond(token, Unfit("another snapshot is being taken"))
+            respond(token, Unhealthy("another snapshot is being taken"))
             return
         if len(self._cuts) == CUTS_MAX:
             self._drop(min(self._cuts, key=lambda other: self._cuts[other].used_s))
@@ -147,7 +147,7 @@ class Cuts:
             while name in self._cuts and self._now_s() < cut.used_s + UNREAD_S_MAX:  # noqa: ASYNC110
                 await asyncio.sleep(PAUSE_S_MAX)
         except StorageError as error:
-            respond(token, Unfit(str(error)))
+            respond(token, Unhealthy(str(error)))
         finally:
             self._drop(name)
 
@@ -157,16 +157,16 @@ class Cuts:
             reply = await (self._resumed() if isinstance(request, Resume) else self._page(cut, request.after))
         except (StorageError, OSError) as error:
             self._drop(request.snapshot)
-            reply = Unfit(str(error))
+            reply = Unhealthy(str(error))
         respond(token, reply)
 
     async def _resumed(self) -> Noted:
         parts = self._parts
-        sample = next(filter(parts.holds, range(parts.trees.partitions)), 0)
+        sample = next(filter(parts.holds_partition, range(parts.trees.partitions)), 0)
         values, _ = await parts.engine.weigh(*parts.trees.places_of(sample))
         return Noted(values * parts.trees.partitions)
 
-    async def _page(self, cut: Cut, after: bytes) -> Reply:
+    async def _page(self, cut: Cut, after: bytes) -> PeerReply:
         await self._parts.commits.wait(self._parts.commits.ticket)  # what was only in memory at the cut
         present = await self._parts.replica.scan(Scan(b"", after, PAGE_KEYS, values=True))
         if cut.standing != self._standing():

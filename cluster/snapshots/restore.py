@@ -18,7 +18,7 @@ from typing import Annotated
 from msgspec import Meta, Struct, msgpack
 from msgspec.structs import replace
 
-from kvstore.cluster.coordination.services import Parts
+from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.locks.replicated_register import ReplicatedRegisters
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.locks import state
@@ -74,7 +74,7 @@ class Restoring:
 
     def __init__(
         self,
-        parts: Parts,
+        parts: NodeServices,
         registers: ReplicatedRegisters,
         page: Callable[[ListRequest], Awaitable[ListOutcome]],
         status: RestoreStatus,
@@ -94,7 +94,7 @@ class Restoring:
         clock = self._context.ballots
         if part.version >= clock.credible_max:
             raise Refusal("The backup is more than a year ahead of this cluster's clocks; set those right")
-        if reason := self._parts.fitness.why_no_writes(needs_room=True):
+        if reason := self._parts.health.why_no_writes(needs_room=True):
             raise TooFew(reason)
         clock.absorb(part.version)
         ballots = clock.ticks(ENTRIES_MAX)  # before the mark is read: a late part loses against what follows the end

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import structlog
 
-from kvstore.cluster.coordination.services import Parts
+from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.protocol.snapshot_entries import Mark
 
 RESTORE_STATE = "restore_state"
@@ -25,7 +25,7 @@ log = structlog.get_logger()
 class RestoreStatus:
     """What one node knows about the most recent restore."""
 
-    def __init__(self, parts: Parts) -> None:
+    def __init__(self, parts: NodeServices) -> None:
         self._commits = parts.commits
         self.state = int(parts.engine.facts.get(RESTORE_STATE, b"0"))
         """Twice the time at which that restore began, minus one while it is unfinished; 0 if there was none.

@@ -11,10 +11,10 @@ from typing import Any
 
 from msgspec import Struct
 
-from kvstore.cluster.coordination.services import Parts
+from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.protocol.acceptor import newest
-from kvstore.cluster.protocol.messages import INSPECTING_PROTOCOL, Unfit
+from kvstore.cluster.protocol.messages import INSPECTING_PROTOCOL, Unhealthy
 from kvstore.cluster.protocol.reader import shared_ballot
 from kvstore.cluster.protocol.snapshot_messages import CutPage, DropCut, Pause, ReadCut, Resume, SnapshotRequest
 from kvstore.cluster.snapshots.broadcast import Answers, Refusal, TooFew, ask_all
@@ -47,7 +47,7 @@ class Gone(Refusal):
 class Snapshots:
     """One node's."""
 
-    def __init__(self, parts: Parts) -> None:
+    def __init__(self, parts: NodeServices) -> None:
         self._context = parts.context
         self._topology = parts.topology
 
@@ -80,7 +80,7 @@ class Snapshots:
         self._tell(self._able(), DropCut(name, is_saved))
 
     def _able(self) -> set[int]:
-        protocols = self._context.roster.protocols
+        protocols = self._context.peer_health.protocols
         is_alive = self._context.transport.is_alive
         return {
             one for one in self._topology().by_slot if protocols.get(one, 0) >= INSPECTING_PROTOCOL and is_alive(one)
@@ -109,9 +109,9 @@ class Snapshots:
         raise TooFew(reasons) if _are_majorities(topology, may_have_it) else Gone(reasons)
 
     def _why(self, slot: int, answers: Answers) -> str:
-        if isinstance(answer := answers.get(slot), Unfit):
+        if isinstance(answer := answers.get(slot), Unhealthy):
             return answer.reason
-        is_older = self._context.roster.protocols.get(slot, INSPECTING_PROTOCOL) < INSPECTING_PROTOCOL
+        is_older = self._context.peer_health.protocols.get(slot, INSPECTING_PROTOCOL) < INSPECTING_PROTOCOL
         return "it runs an older version" if is_older else "it does not answer"
 
 

@@ -12,7 +12,7 @@ from math import inf
 
 from msgspec.structs import replace
 
-from kvstore.cluster.coordination.driver import Context
+from kvstore.cluster.coordination.driver import ProtocolContext
 from kvstore.cluster.link.span_recorder import COMMIT, FORWARD, HERE, LONG_S, STALL, Keys, Recorder, Wait
 from kvstore.cluster.link.transport import ask
 from kvstore.cluster.membership.topology import Topology
@@ -32,7 +32,9 @@ WAITS_MAX = 12
 class Tracer:
     """One node's. Its spans are in milliseconds of this node's monotonic clock."""
 
-    def __init__(self, context: Context, recorder: Recorder, topology: Callable[[], Topology], own_slot: int) -> None:
+    def __init__(
+        self, context: ProtocolContext, recorder: Recorder, topology: Callable[[], Topology], own_slot: int
+    ) -> None:
         self._context = context
         self._recorder = recorder
         self._topology = topology
@@ -121,7 +123,7 @@ class Tracer:
         replied_s = wait.replied_s
         asked_s = self._now_s()
         is_lost = wait.ended_s < inf and replied_s is None
-        is_older = self._context.roster.protocols.get(wait.slot, 0) < INSPECTING_PROTOCOL
+        is_older = self._context.peer_health.protocols.get(wait.slot, 0) < INSPECTING_PROTOCOL
         if is_lost or is_older or not transport.is_alive(wait.slot):
             return None
         took_s = min(wait.ended_s, asked_s) - wait.began_s

@@ -11,7 +11,7 @@ import asyncio
 from collections.abc import Mapping
 
 from kvstore.cluster.coordination.reading.digest_reads import DigestReads
-from kvstore.cluster.coordination.services import Parts
+from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.protocol.messages import Settled
 from kvstore.cluster.runtime.tasks import settle
@@ -21,7 +21,7 @@ from kvstore.storage.record import Record
 class IntentChecker:
     """Runs these checks for one node."""
 
-    def __init__(self, parts: Parts) -> None:
+    def __init__(self, parts: NodeServices) -> None:
         self._parts = parts
         self._digest_reads = DigestReads(parts.context)
 

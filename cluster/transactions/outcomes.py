@@ -8,8 +8,8 @@ from hashlib import blake2b
 from msgspec import Struct
 
 from kvstore.cluster.model.operations import Edit, Failed, Set
-from kvstore.cluster.model.requests import BadFence, NoRoom, Overloaded, Unavailable, Unknown
-from kvstore.cluster.protocol.intents import DECISIONS, Applied, Verdict
+from kvstore.cluster.model.requests import BadFence, NoDiskSpace, Overloaded, Unavailable, Unknown
+from kvstore.cluster.protocol.intents import DECISIONS, Applied, TxnOutcome
 from kvstore.storage.keyspace import partition_of, with_suffix_in
 
 
@@ -71,7 +71,7 @@ class NameReused(Struct, frozen=True):
     It can still be the same request, first sent to a node with other settings. The layer above decides that.
     """
 
-    verdict: Verdict
+    verdict: TxnOutcome
     replicas: tuple[str, ...]
 
 
@@ -81,4 +81,4 @@ class NotYetSupported(Struct, frozen=True):
     members: tuple[str, ...]
 
 
-TransactionOutcome = Ended | NameReused | NotYetSupported | BadFence | Unavailable | Overloaded | NoRoom | Unknown
+TransactionOutcome = Ended | NameReused | NotYetSupported | BadFence | Unavailable | Overloaded | NoDiskSpace | Unknown

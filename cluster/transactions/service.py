@@ -9,22 +9,22 @@ from functools import partial
 from msgspec.structs import replace
 
 from kvstore.cluster.coordination.coordinator import Coordinator
-from kvstore.cluster.coordination.services import Parts
+from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.coordination.writing.intent_waiters import Line, Lines
 from kvstore.cluster.link.transport import ask
 from kvstore.cluster.model.changes import SETTLE
-from kvstore.cluster.model.operations import Edit, Edited, Failed, Unsuitable
-from kvstore.cluster.model.requests import Conflict, NoRoom, Overloaded, Unavailable, Unknown
+from kvstore.cluster.model.operations import Edit, Edited, Failed, InvalidValue
+from kvstore.cluster.model.requests import Conflict, NoDiskSpace, Overloaded, Unavailable, Unknown
 from kvstore.cluster.protocol.intents import (
     BUSY,
     DECISIONS,
+    AllowExpiry,
     Applied,
     Attempt,
-    Close,
-    Decide,
-    Lock,
+    CommitOrAbort,
+    ResolveIntent,
     TransactionStep,
-    Unlock,
+    WriteIntent,
     decision_of,
     intent_of,
 )
@@ -72,7 +72,7 @@ SWEEP_ROWS = 500
 class Transactions:
     """One node's."""
 
-    def __init__(self, parts: Parts, coordinator: Coordinator, lines: Lines) -> None:
+    def __init__(self, parts: NodeServices, coordinator: Coordinator, lines: Lines) -> None:
         self._parts = parts
         self._context = parts.context
         self._coordinator = coordinator
@@ -104,7 +104,7 @@ class Transactions:
 
     async def _why_not(self, request: TransactionRequest, deadline_s: float) -> TransactionOutcome | None:
         if self.older_members():  # or it has not said yet what it speaks
-            await until(lambda: self._context.roster.protocols.keys() >= set(self.older_members()), MEET_S)
+            await until(lambda: self._context.peer_health.protocols.keys() >= set(self.older_members()), MEET_S)
             if older := self.older_members():
                 return NotYetSupported(self._parts.topology().names(older))
         if (here := self._coordinator.why_not_here(request.needed, needs_room=True)) is not None:
@@ -124,7 +124,7 @@ class Transactions:
 
     def older_members(self, protocol: int = EDITING_PROTOCOL) -> list[int]:
         """Those that don't speak it, as far as this node has heard: by default, who would show an intent as a value."""
-        said = self._context.roster.protocols
+        said = self._context.peer_health.protocols
         is_alive = self._context.transport.is_alive
         members = self._parts.topology().by_slot
         if said.keys() >= members.keys() and min(said.values()) >= protocol:
@@ -135,7 +135,7 @@ class Transactions:
         outcome = await self._submit(key, edit, needed, deadline_s)
         if isinstance(outcome, Edited):
             return Ended(Applied([outcome]), outcome.replicas)
-        if isinstance(outcome, Conflict | Unsuitable):
+        if isinstance(outcome, Conflict | InvalidValue):
             return Ended(Failed(0, outcome), outcome.replicas)
         assert isinstance(outcome, Unavailable | Overloaded | Unknown), outcome
         return outcome
@@ -221,12 +221,12 @@ class Transactions:
 
     async def _with_precedence(self, one: transaction.Transaction, by_s: float) -> TransactionOutcome:
         """Waits for it until then. It is locked like a key, so it is taken from a coordinator that dies like one."""
-        outcome = await self._submit(PRECEDENCE, Lock(one.attempt, (), waits=True), 0, by_s)
+        outcome = await self._submit(PRECEDENCE, WriteIntent(one.attempt, (), waits=True), 0, by_s)
         if isinstance(outcome, Overloaded):
             return outcome
         intent = intent_of(outcome.record) if isinstance(outcome, Settled) else None
         ended = await one.run(in_order=False) if intent is not None and intent.attempt == one.attempt else BUSY
-        self._submit(PRECEDENCE, Unlock(one.attempt), 0, self._now_s() + RESOLVE_S)
+        self._submit(PRECEDENCE, ResolveIntent(one.attempt), 0, self._now_s() + RESOLVE_S)
         return ended
 
     def _register_of(self, request: TransactionRequest) -> bytes:
@@ -237,15 +237,15 @@ class Transactions:
             return request.once.register(first_key, partitions)
         return in_partition_of(first_key, DECISIONS + self._context.random.randbytes(16).hex().encode(), partitions)
 
-    def _why_unavailable(self, request: TransactionRequest, register: bytes) -> Unavailable | NoRoom | None:
+    def _why_unavailable(self, request: TransactionRequest, register: bytes) -> Unavailable | NoDiskSpace | None:
         """Asked before anything is locked: an intent that can't be decided would close its key to everybody."""
         topology = self._parts.topology()
-        writable = self._context.roster.writable
+        writable = self._context.peer_health.writable
         for key, needed in [(register, topology.majority), *((key, request.needed) for key, _ in request.edits)]:
             alive = writable(slots := topology.replicas_of(key))
             if (got := topology.votes_of(key)(alive)) < min(needed, topology.n):
                 if request.only_deletes and alive != writable(slots, needs_room=False):
-                    return NoRoom("the disks of its replicas are full, and take only plain deletions")
+                    return NoDiskSpace("the disks of its replicas are full, and take only plain deletions")
                 return Unavailable(needed, got, topology.names(alive))
         return None
 
@@ -255,17 +255,19 @@ class Transactions:
         """See Propose. A verdict is insisted on: until it is settled, nobody knows."""
 
         def begin(key: bytes, step: Change) -> asyncio.Future[Outcome]:
-            by_s = locked_by_s if type(step) is Lock and step.edits else deadline_s
-            return self._submit(key, step, needed if type(step) is Unlock and step.committed else 0, by_s)
+            by_s = locked_by_s if type(step) is WriteIntent and step.edits else deadline_s
+            return self._submit(key, step, needed if type(step) is ResolveIntent and step.committed else 0, by_s)
 
         while True:
             outcomes = [await one for one in [begin(*step) for step in steps]]
             for (key, step), outcome in zip(steps, outcomes, strict=True):
                 if isinstance(outcome, Settled) and outcome.record is not None:
                     self._context.ballots.absorb(outcome.record.ballot)
-                elif type(step) is Unlock and not isinstance(outcome, Settled):  # once more, with time of its own
+                elif type(step) is ResolveIntent and not isinstance(
+                    outcome, Settled
+                ):  # once more, with time of its own
                     self._submit(key, step, 0, self._now_s() + RESOLVE_S)
-            is_open = any(type(step) is Decide for _, step in steps) and not isinstance(outcomes[0], Settled)
+            is_open = any(type(step) is CommitOrAbort for _, step in steps) and not isinstance(outcomes[0], Settled)
             if not is_open or self._now_s() + PAUSE_S >= deadline_s:
                 return outcomes
             await asyncio.sleep(PAUSE_S)
@@ -285,7 +287,7 @@ class Transactions:
 
         if not self._to_close:
             self._parts.tasks.spawn(close_all(), "close decisions")
-        self._to_close.append((attempt.register, Close(attempt.number)))
+        self._to_close.append((attempt.register, AllowExpiry(attempt.number)))
 
     # -- what others have left ---------------------------------------------------------------------------------
 
@@ -310,7 +312,7 @@ class Transactions:
     async def _is_running(self, attempt: Attempt) -> bool:
         transport = self._context.transport
         slot = attempt.slot
-        can_answer = self._context.roster.protocols.get(slot, 0) >= EDITING_PROTOCOL and transport.is_alive(slot)
+        can_answer = self._context.peer_health.protocols.get(slot, 0) >= EDITING_PROTOCOL and transport.is_alive(slot)
         return can_answer and await ask(transport, slot, AskRunning(attempt.number), ASK_S) == Running(True)
 
     async def run(self) -> None:
@@ -335,7 +337,7 @@ class Transactions:
         if verdict is not None and not self.older_members():
             ends = await propose([(key, SETTLE) for key in verdict.versions])  # which waits for the end of an intent
             if all(isinstance(one, Settled) and not is_intent(one.record) for one in ends):
-                await propose([(register, Close(verdict.number))])
+                await propose([(register, AllowExpiry(verdict.number))])
 
 
 def _ignore(outcome: Outcome) -> None:

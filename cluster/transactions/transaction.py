@@ -24,18 +24,18 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 
 from msgspec.structs import replace
 
-from kvstore.cluster.model.operations import Edit, Edited, Failed, Ran, Unsuitable, run
+from kvstore.cluster.model.operations import Edit, Edited, Evaluated, Failed, InvalidValue, run
 from kvstore.cluster.model.requests import Conflict, Overloaded, Unavailable, Unknown
 from kvstore.cluster.protocol.intents import (
     BUSY,
     Applied,
     Attempt,
-    Decide,
+    CommitOrAbort,
     Intent,
-    Lock,
+    ResolveIntent,
     TransactionStep,
-    Unlock,
-    Verdict,
+    TxnOutcome,
+    WriteIntent,
     decision_of,
     intent_of,
 )
@@ -65,7 +65,7 @@ class Transaction:
         self._check = check
         self._locks: dict[bytes, Settled] = {}
         """The outcomes of the locks that succeeded."""
-        self._late_verdict: Verdict | None = None
+        self._late_verdict: TxnOutcome | None = None
         self.must_finish = False
         """True if run() has left the unlock to finish()."""
         self._places: dict[bytes, list[int]] = {}
@@ -110,7 +110,7 @@ class Transaction:
         for some in [[key] for key in keys] if in_order else [keys]:
             waits = len(some) == 1 or is_ahead
             holds = bool(self.intents) or is_ahead
-            locks = [(key, Lock(self.attempt, self._edits(key), waits, holds, now_ms)) for key in some]
+            locks = [(key, WriteIntent(self.attempt, self._edits(key), waits, holds, now_ms)) for key in some]
             obstacles = [one for one in map(self._locked, some, await self._propose(locks)) if one is not None]
             if obstacles:
                 return min(obstacles, key=lambda one: one.place if isinstance(one, Failed) else float("inf"))
@@ -142,7 +142,9 @@ class Transaction:
         """
         if len(self.intents) == 1 or await self._check(self._locks):
             return None
-        outcomes = await self._propose([(key, Lock(self.attempt, (), holds_others=True)) for key in self.intents])
+        outcomes = await self._propose(
+            [(key, WriteIntent(self.attempt, (), holds_others=True)) for key in self.intents]
+        )
         found = (intent_of(one.record) if isinstance(one, Settled) else None for one in outcomes)  # one copy at a time
         return None if all(one == held for one, held in zip(found, self.intents.values(), strict=True)) else BUSY
 
@@ -150,13 +152,13 @@ class Transaction:
         results: dict[int, Edited] = {}
         for key, intent in self.intents.items():
             ran = intent and run(self._edits(key), intent.before, intent.version)
-            assert isinstance(ran, Ran), "else it would not be locked"
+            assert isinstance(ran, Evaluated), "else it would not be locked"
             results.update(zip(self._places[key], ran.results, strict=True))
         ordered = [results[place] for place in range(len(results))]
         left = TOLD_BYTES_MAX
         for place, result in enumerate(ordered):
-            if result.told is not None and (left := left - len(result.told.value or b"")) < 0:
-                return Failed(place, Unsuitable("too-large", result.told.origin))
+            if result.returned_value is not None and (left := left - len(result.returned_value.value or b"")) < 0:
+                return Failed(place, InvalidValue("too-large", result.returned_value.origin))
         return Applied(ordered)
 
     async def _decide(
@@ -165,11 +167,11 @@ class Transaction:
         once = self._request.once
         needed = self._request.needed
         versions = {key: one.version for key, one in self.intents.items() if one and isinstance(answer, Applied)}
-        ours = Verdict(self.attempt.number, versions, b"", Applied([]))
+        ours = TxnOutcome(self.attempt.number, versions, b"", Applied([]))
         if once is not None:
-            ours = Verdict(self.attempt.number, versions, once.fingerprint, answer, once.versioned_fingerprint)
+            ours = TxnOutcome(self.attempt.number, versions, once.fingerprint, answer, once.versioned_fingerprint)
         version = next(iter(versions.values())) if len(versions) == 1 else None
-        (outcome,) = await self._propose([(self.attempt.register, Decide(self.attempt, ours))])
+        (outcome,) = await self._propose([(self.attempt.register, CommitOrAbort(self.attempt, ours))])
         if not isinstance(outcome, Settled) or is_intent(outcome.record):
             return Unknown(needed, 0, (), version)  # who meets an intent finds out
         verdict = decision_of(outcome.record).verdict
@@ -188,7 +190,7 @@ class Transaction:
             return Unknown(needed, len(self._replicas), self._replicas, version if is_ours else None)
         return Ended(answer if is_ours else verdict.answer, self._replicas, is_replay=not is_ours)
 
-    async def unlock(self, verdict: Verdict | None) -> bool:
+    async def unlock(self, verdict: TxnOutcome | None) -> bool:
         """Whether all intents are known to have ended."""
         outcomes = await self._propose([(key, _unlock(self.attempt, key, verdict)) for key in self.intents])
         copies = [one.replicas for one in outcomes if isinstance(one, Settled)]
@@ -202,12 +204,12 @@ class Transaction:
 
 async def resolve(attempt: Attempt, key: bytes, propose: Propose) -> bool:
     """Ends an intent in its coordinator's place, which is safe at any time; whether that is known to be done."""
-    (outcome,) = await propose([(attempt.register, Decide(attempt))])
+    (outcome,) = await propose([(attempt.register, CommitOrAbort(attempt))])
     if not isinstance(outcome, Settled) or is_intent(outcome.record):
         return False
     (outcome,) = await propose([(key, _unlock(attempt, key, decision_of(outcome.record).verdict))])
     return isinstance(outcome, Settled)
 
 
-def _unlock(attempt: Attempt, key: bytes, verdict: Verdict | None) -> Unlock:
-    return Unlock(attempt, NONE if verdict is None else verdict.version_of(attempt, key))
+def _unlock(attempt: Attempt, key: bytes, verdict: TxnOutcome | None) -> ResolveIntent:
+    return ResolveIntent(attempt, NONE if verdict is None else verdict.version_of(attempt, key))

@@ -12,9 +12,18 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from kvstore.cluster.model.operations import Edit, Edited, Ran, Set, run
+from kvstore.cluster.model.operations import Edit, Edited, Evaluated, Set, run
 from kvstore.cluster.model.requests import Condition, ConditionKind, Overloaded
-from kvstore.cluster.protocol.intents import BUSY, VERDICT_KEPT_MS, Applied, Attempt, Decision, Lock, Verdict, intent_of
+from kvstore.cluster.protocol.intents import (
+    BUSY,
+    VERDICT_KEPT_MS,
+    Applied,
+    Attempt,
+    TxnOutcome,
+    TxnRecord,
+    WriteIntent,
+    intent_of,
+)
 from kvstore.cluster.protocol.messages import Settled
 from kvstore.cluster.runtime.tasks import Tasks, settle
 from kvstore.cluster.transactions.outcomes import TransactionOutcome, TransactionRequest
@@ -66,7 +75,7 @@ class Group(Transaction):
             return BUSY
         for (_, edit), version in zip(self._request.edits, versions, strict=True):
             ran = run([edit], record, version)
-            assert isinstance(ran, Ran), "else it would not be locked"
+            assert isinstance(ran, Evaluated), "else it would not be locked"
             record = ran.record
             self._results = self._results + ran.results
         locks = list(map(self._lock_of, self._members, self._results))
@@ -75,14 +84,14 @@ class Group(Transaction):
             self.intents[register] = held if held is not None and held.attempt == self.attempt else None
         return None if all(self.intents.values()) else BUSY
 
-    def _lock_of(self, member: Member, result: Edited) -> tuple[bytes, Lock]:
+    def _lock_of(self, member: Member, result: Edited) -> tuple[bytes, WriteIntent]:
         once = member.request.once
         began_ms = self.attempt.began_ms
         assert once is not None
-        verdict = Verdict(self.attempt.number, {}, once.fingerprint, Applied([result]), once.versioned_fingerprint)
-        decided = Decision(verdict, kept_until_ms=began_ms + VERDICT_KEPT_MS).record(NONE)
+        verdict = TxnOutcome(self.attempt.number, {}, once.fingerprint, Applied([result]), once.versioned_fingerprint)
+        decided = TxnRecord(verdict, kept_until_ms=began_ms + VERDICT_KEPT_MS).record(NONE)
         edit = Edit(Set(decided.value, decided.content_type), EMPTY, ttl_ms=VERDICT_KEPT_MS, now_ms=began_ms)
-        return member.register, Lock(self.attempt, (edit,), holds_others=True)
+        return member.register, WriteIntent(self.attempt, (edit,), holds_others=True)
 
     def _answer(self) -> Applied:
         return Applied(self._results)

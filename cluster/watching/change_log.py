@@ -11,10 +11,10 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
-from kvstore.cluster.coordination.services import Parts
+from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.membership.topology import Phase
 from kvstore.cluster.model.changes import OLDEST
-from kvstore.cluster.protocol.messages import Reply, Unfit
+from kvstore.cluster.protocol.messages import PeerReply, Unhealthy
 from kvstore.cluster.protocol.watch_messages import Follow, Note, Notes
 from kvstore.cluster.watching.events import rank_of
 from kvstore.storage.record import INTENT_TYPE, Record, ReplicaState, is_intent
@@ -33,7 +33,7 @@ ANSWER_S = 2.0
 class ChangeLog:
     """One replica's."""
 
-    def __init__(self, parts: Parts, boot: int) -> None:
+    def __init__(self, parts: NodeServices, boot: int) -> None:
         """boot: tells this run of the process from others."""
         self._parts = parts
         self._boot = boot & 0xFFFF_FFFF
@@ -79,16 +79,16 @@ class ChangeLog:
 
     def _rank_of_nothing(self, key: bytes) -> int:
         """That of the tombstone which an absent key is given to bear a fence or an intent."""
-        return 2 * max(self._parts.marks.put_on(key, ReplicaState()).floor, OLDEST) + 1
+        return 2 * max(self._parts.watermarks.put_on(key, ReplicaState()).floor, OLDEST) + 1
 
-    async def answer(self, follow: Follow) -> Reply:
+    async def answer(self, follow: Follow) -> PeerReply:
         """The notes that it asks for."""
         try:
             async with asyncio.timeout(ANSWER_S):
                 notes = await self._awaited(follow)
                 await self._parts.commits.wait(self._ticket)
         except TimeoutError:
-            return Unfit("nothing can be written to its disk just now")
+            return Unhealthy("nothing can be written to its disk just now")
         return notes
 
     async def _awaited(self, follow: Follow) -> Notes:

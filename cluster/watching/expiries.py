@@ -9,8 +9,8 @@ import asyncio
 import heapq
 from collections.abc import Iterable, Sequence
 
-from kvstore.cluster.coordination.services import Parts
-from kvstore.cluster.protocol.messages import Reply, Unfit
+from kvstore.cluster.coordination.services import NodeServices
+from kvstore.cluster.protocol.messages import PeerReply, Unhealthy
 from kvstore.cluster.protocol.watch_messages import AskExpiring, Expiring
 from kvstore.cluster.runtime.tasks import Tasks
 from kvstore.cluster.watching.events import Blind, are_witnesses
@@ -24,14 +24,14 @@ PAGE_KEYS = 2_000
 PAGE_S = 20.0
 
 
-async def find_expiring(parts: Parts, asked: AskExpiring) -> Reply:
+async def find_expiring(parts: NodeServices, asked: AskExpiring) -> PeerReply:
     """A replica's answer."""
-    if (reason := parts.fitness.why_no_reads()) is not None:
-        return Unfit(reason)
+    if (reason := parts.health.why_no_reads()) is not None:
+        return Unhealthy(reason)
     try:
         found = await parts.engine.expiring(asked.prefix, asked.after, asked.from_ms, asked.until_ms, PAGE_KEYS)
     except StorageError as error:
-        return Unfit(str(error))
+        return Unhealthy(str(error))
     return Expiring(found, len(found) < PAGE_KEYS)
 
 

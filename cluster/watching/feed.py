@@ -125,7 +125,7 @@ class Feed:
             return "this node is no member of its cluster any more"
         if now_s - BLIND_S > min(max(self._began_s, self._following.known_s), self._expiries.failing_since_s or now_s):
             return TOO_FEW
-        if not self._asking.parts.context.roster.is_clock_right:
+        if not self._asking.parts.context.peer_health.is_clock_right:
             return "this node's clock is off, so it can't tell when values expire"
         if any(len(notes) > OPEN_MAX for notes in self._by_log.values()):
             return "more changes than this node can follow"

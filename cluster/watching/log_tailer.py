@@ -12,7 +12,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from math import inf
 
-from kvstore.cluster.protocol.messages import Answer
+from kvstore.cluster.protocol.messages import PeerResult
 from kvstore.cluster.protocol.watch_messages import Follow, Note, Notes
 from kvstore.cluster.runtime.tasks import Tasks, settle
 from kvstore.cluster.watching.events import are_witnesses
@@ -33,7 +33,7 @@ class Source:
     since_s: float = inf
     until_s: float = -inf
     """All that it has noted between these two is here."""
-    waiting: asyncio.Future[Answer | None] | None = None
+    waiting: asyncio.Future[PeerResult | None] | None = None
 
 
 class Following:
@@ -103,10 +103,10 @@ class Following:
                 await asyncio.sleep(RETRY_S)
         del self._sources[slot]
 
-    async def _ask(self, slot: int, source: Source) -> Answer | None:
+    async def _ask(self, slot: int, source: Source) -> PeerResult | None:
         parts = self._asking.parts
         waits = source.until_s >= self._wanted_s
-        answer: asyncio.Future[Answer | None] = asyncio.get_running_loop().create_future()
+        answer: asyncio.Future[PeerResult | None] = asyncio.get_running_loop().create_future()
         source.waiting = answer if waits else None
         follow = Follow(self.prefixes, source.boot, source.position, parts.slot if waits else None)
         parts.context.transport.send(slot, follow, lambda _, told: settle(answer, told))

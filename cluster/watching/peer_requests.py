@@ -6,11 +6,11 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 
 from kvstore.cluster.coordination.reading.sizes import ValueSizes
-from kvstore.cluster.coordination.services import Parts
+from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.link.transport import ask
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import Found, ReadOutcome, ReadRequest
-from kvstore.cluster.protocol.messages import EDITING_PROTOCOL, Answer, Request
+from kvstore.cluster.protocol.messages import EDITING_PROTOCOL, PeerResult, Request
 from kvstore.cluster.runtime.byte_pool import BytePool, in_chunks
 from kvstore.cluster.watching.events import Blind
 from kvstore.storage.record import Record
@@ -27,7 +27,9 @@ BLIND_S = 5.0
 class Asking:
     """One node's."""
 
-    def __init__(self, parts: Parts, read: Callable[[ReadRequest], Awaitable[ReadOutcome]], sizes: ValueSizes) -> None:
+    def __init__(
+        self, parts: NodeServices, read: Callable[[ReadRequest], Awaitable[ReadOutcome]], sizes: ValueSizes
+    ) -> None:
         self.parts = parts
         self._read = read
         self._sizes = sizes
@@ -37,11 +39,11 @@ class Asking:
 
     def reachable(self, slots: Iterable[int]) -> list[int]:
         """Those of them that seem alive, and keep a log."""
-        protocols = self.parts.context.roster.protocols
+        protocols = self.parts.context.peer_health.protocols
         is_alive = self.parts.context.transport.is_alive
         return [slot for slot in slots if protocols.get(slot, 0) >= EDITING_PROTOCOL and is_alive(slot)]
 
-    async def ask(self, slot: int, request: Request, timeout_s: float = READ_S) -> Answer:
+    async def ask(self, slot: int, request: Request, timeout_s: float = READ_S) -> PeerResult:
         """What that member answers."""
         return await ask(self.parts.context.transport, slot, request, timeout_s)
 

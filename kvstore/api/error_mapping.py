@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 
 from kvstore import errors
 from kvstore.api.size_limits import too_large
-from kvstore.cluster.model.operations import Edit, Unsuitable
+from kvstore.cluster.model.operations import Edit, InvalidValue
 from kvstore.cluster.model.requests import ALWAYS, FENCES_MAX, BadFence, Condition, ConditionKind, Conflict
 from kvstore.storage.ballot import version_text
 from kvstore.storage.record import Record
@@ -68,7 +68,7 @@ def verb_of(edits: Iterable[Edit]) -> str:
     return "written" if any(edit.writes for edit in edits) else "read"
 
 
-def refusal_of_edit(edit: Edit, why: Conflict | Unsuitable, done: str = "written") -> errors.NotApplied:
+def refusal_of_edit(edit: Edit, why: Conflict | InvalidValue, done: str = "written") -> errors.NotApplied:
     """Of an edit, alone or in a transaction."""
     if isinstance(why, Conflict):
         return refusal_of(why, done, edit.condition)

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 from kvstore.api import limits
-from kvstore.cluster.model.operations import Append, Edit, Failed, Get, Set, Unsuitable
+from kvstore.cluster.model.operations import Append, Edit, Failed, Get, InvalidValue, Set
 from kvstore.errors import TooLarge
 
 _EXCEEDED = {
@@ -63,11 +63,11 @@ def check_transaction(edits: Iterable[tuple[bytes, Edit]], stored_size: Callable
                 used["appended"] += sizes[key]
         for name, (limit, _) in _EXCEEDED.items():
             if used[name] > limit:
-                return Failed(place, Unsuitable("too-large", None, name))
+                return Failed(place, InvalidValue("too-large", None, name))
     return used["read"]
 
 
-def too_large(edit: Edit, why: Unsuitable) -> TooLarge:
+def too_large(edit: Edit, why: InvalidValue) -> TooLarge:
     """Describe a too-large failure. Where check_transaction found it, `why.number` is the name of the limit."""
     if why.number is None and isinstance(edit.action, Append):
         limit = edit.action.bytes_max

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator
 
 from msgspec import Struct
 
-from kvstore.cluster.protocol.intents import DECISIONS, Verdict, decision_of, intent_of
+from kvstore.cluster.protocol.intents import DECISIONS, TxnOutcome, decision_of, intent_of
 from kvstore.cluster.protocol.snapshot_entries import Entry
 from kvstore.storage.record import INTENT_TYPE
 
@@ -29,7 +29,7 @@ class Settling:
 
     def __init__(self, moment_ms: int) -> None:
         self._moment_ms = moment_ms
-        self._verdicts: dict[bytes, Verdict | None] = {}
+        self._verdicts: dict[bytes, TxnOutcome | None] = {}
 
     def settled(self, entries: Iterable[Entry]) -> Iterator[Entry]:
         """What is left of them, without what had expired."""

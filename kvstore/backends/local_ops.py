@@ -196,7 +196,7 @@ def decision_of(name: str, decision: vote.Decision, is_new: bool) -> values.Deci
 def _result(
     key: str, edit: edits.Edit, edited: edits.Edited, now_ms: int, receipt: values.Receipt
 ) -> values.Value | values.Written | int | None:
-    match edit.action, edited.told:
+    match edit.action, edited.returned_value:
         case edits.Add(), Record(value=bytes(total)):
             return int(total)
         case _, Record(value=bytes(value)) as found:

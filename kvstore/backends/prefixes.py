@@ -7,14 +7,14 @@ from hashlib import sha256
 
 from msgspec.structs import replace
 
-from kvstore.backends.store import Store, Terms
+from kvstore.backends.store import CallOptions, Store
 from kvstore.errors import KvstoreError, OutcomeUnknown
 
 Progress = Callable[[int], object]
 """Told how many keys there were so far. It runs on the client's event loop, and must not wait for anything."""
 
 
-async def count(store: Store, prefix: str, terms: Terms, progress: Progress | None) -> int:
+async def count(store: Store, prefix: str, terms: CallOptions, progress: Progress | None) -> int:
     """How many there are."""
     total = 0
     after = None
@@ -27,7 +27,7 @@ async def count(store: Store, prefix: str, terms: Terms, progress: Progress | No
             return total
 
 
-async def delete(store: Store, prefix: str, terms: Terms, progress: Progress | None) -> int:
+async def delete(store: Store, prefix: str, terms: CallOptions, progress: Progress | None) -> int:
     """How many there were. Raises OutcomeUnknown where it got part of the way."""
     total = 0
     after = None
@@ -48,7 +48,7 @@ async def delete(store: Store, prefix: str, terms: Terms, progress: Progress | N
             return total
 
 
-def _of_part(terms: Terms, after: str | None) -> Terms:
+def _of_part(terms: CallOptions, after: str | None) -> CallOptions:
     """Each part is a request, and needs an idempotency key of its own: the same one when the call is repeated."""
     if terms.idempotency_key is None or after is None:
         return terms

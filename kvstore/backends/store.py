@@ -41,7 +41,7 @@ CALLER: ContextVar[object] = ContextVar("caller", default=None)
 """The thread that waits for the call; None where the task that makes it is the caller."""
 
 
-class Terms(Struct, frozen=True):
+class CallOptions(Struct, frozen=True):
     """How much agreement a call pays for, and how long it may take; None is the store's own."""
 
     consistency: values.Consistency | None = None
@@ -75,35 +75,39 @@ class Store(Protocol):
         """Called after the last; once. Locks that are held are not released: their leases end by themselves."""
         ...
 
-    async def read(self, what: values.Get, terms: Terms) -> values.Value | None:
+    async def read(self, what: values.Get, terms: CallOptions) -> values.Value | None:
         """The value; None where there is none."""
         ...
 
-    async def write(self, what: values.Put | values.Delete, terms: Terms) -> values.Written:
+    async def write(self, what: values.Put | values.Delete, terms: CallOptions) -> values.Written:
         """Puts or deletes; deleting what is not there succeeds."""
         ...
 
-    async def exists(self, key: str, terms: Terms) -> bool:
+    async def exists(self, key: str, terms: CallOptions) -> bool:
         """Whether it has a value, which is not fetched."""
         ...
 
-    async def edit(self, what: values.Edit, terms: Terms) -> Any:
+    async def edit(self, what: values.Edit, terms: CallOptions) -> Any:
         """Of Incr the sum, of Append a Written, of Touch True, of GetSet the Value that was there or None."""
         ...
 
-    async def txn(self, compare: Sequence[values.Compare], steps: Sequence[values.Step], terms: Terms) -> list[Any]:
+    async def txn(
+        self, compare: Sequence[values.Compare], steps: Sequence[values.Step], terms: CallOptions
+    ) -> list[Any]:
         """All or nothing; each result is what read(), write() or edit() gives. Raises ConditionFailed, with its key."""
         ...
 
-    async def count_part(self, prefix: str, after: str | None, terms: Terms) -> Part:
+    async def count_part(self, prefix: str, after: str | None, terms: CallOptions) -> Part:
         """Counts a page of the keys with this prefix."""
         ...
 
-    async def delete_part(self, prefix: str, after: str | None, terms: Terms) -> Part:
+    async def delete_part(self, prefix: str, after: str | None, terms: CallOptions) -> Part:
         """Deletes a page of the keys with this prefix."""
         ...
 
-    async def page(self, prefix: str, after: str | None, limit: int, terms: Terms, *, with_values: bool) -> values.Page:
+    async def page(
+        self, prefix: str, after: str | None, limit: int, terms: CallOptions, *, with_values: bool
+    ) -> values.Page:
         """A part of the keys with this prefix, in byte order, those behind `after`; limit: 1 to 1,000 of them."""
         ...
 
@@ -115,7 +119,7 @@ class Store(Protocol):
         """
         ...
 
-    async def batch(self, operations: Sequence[values.Operation], terms: Terms) -> Results:
+    async def batch(self, operations: Sequence[values.Operation], terms: CallOptions) -> Results:
         """One result for each, in order: what was refused is an error in the list and leaves the rest alone.
 
         Those on one key take effect in the order they stand in. Raises where nothing is known of any of them.
@@ -160,7 +164,7 @@ class Store(Protocol):
 class DirectReads(Protocol):
     """An optional method of a store whose data is local. Any thread may call it, with or without an event loop."""
 
-    def read_direct(self, key: str, terms: Terms) -> values.Value | UnsetType | None:
+    def read_direct(self, key: str, terms: CallOptions) -> values.Value | UnsetType | None:
         """Return the value, or None if there is none, without waiting for another process.
 
         Return UNSET if that is not possible, or if anything is wrong; the caller then uses read(), which says what.

@@ -10,14 +10,14 @@ from collections.abc import Awaitable, Callable, Iterable
 from kvstore import values
 from kvstore.api.sessions import version_lost
 from kvstore.backends.local_ops import version_of
-from kvstore.backends.store import Terms
+from kvstore.backends.store import CallOptions
 from kvstore.storage.ballot import BALLOT_MAX, NONE, parse_version
 
 
 class Wanted:
     """The versions that a read accepts."""
 
-    def __init__(self, key: str, terms: Terms, version_max: int = BALLOT_MAX) -> None:
+    def __init__(self, key: str, terms: CallOptions, version_max: int = BALLOT_MAX) -> None:
         """Raises BadRequest.
 
         version_max: a higher version in a session is ignored, because it comes from the store that the data was copied
@@ -46,7 +46,7 @@ class Wanted:
         return found if version > self._known else None
 
 
-def note_in_session(terms: Terms, results: Iterable[object]) -> None:
+def note_in_session(terms: CallOptions, results: Iterable[object]) -> None:
     """Record the versions of the results in the call's session, if it has one."""
     if terms.session is not None:
         for result in results:

@@ -23,7 +23,7 @@ from kvstore.backends.arguments import (
     wait_of,
     whole_of,
 )
-from kvstore.backends.store import Opened, Results, Store, Terms
+from kvstore.backends.store import CallOptions, Opened, Results, Store
 from kvstore.client.keys import AsyncKeys, AsyncSession, told
 from kvstore.client.lease_renewer import Clock
 from kvstore.client.locks import AsyncElection, AsyncHold, AsyncLock
@@ -43,7 +43,7 @@ class Pages:
     """One way through the keys with a prefix. A listing is no snapshot: each page is read when it is come to."""
 
     def __init__(
-        self, opened: Opened, prefix: str, after: str | None, limit: int | None, terms: Terms, *, values: bool
+        self, opened: Opened, prefix: str, after: str | None, limit: int | None, terms: CallOptions, *, values: bool
     ) -> None:
         self._opened = opened
         self._prefix = prefix

@@ -23,7 +23,7 @@ from kvstore.backends.arguments import (
     text_of,
     version_of,
 )
-from kvstore.backends.store import Opened, Store, Terms
+from kvstore.backends.store import CallOptions, Opened, Store
 from kvstore.client.update import UPDATE_S, Change, Tries, as_one_of_several
 from kvstore.errors import BadRequest, Exists, NotFound, ValueMismatch, VersionMismatch
 from kvstore.values import (
@@ -61,7 +61,7 @@ class AsyncKeys(ABC):
     def __init__(self, consistency: Consistency | None, session: Versions | None = None) -> None:
         self._consistency: Any = maybe(text_of, "consistency", consistency)
         self._session = session
-        self._default_terms = Terms(self._consistency, session=session)
+        self._default_terms = CallOptions(self._consistency, session=session)
 
     async def get(
         self,
@@ -348,11 +348,11 @@ class AsyncKeys(ABC):
         *,
         r: Count | None = None,
         w: Count | None = None,
-    ) -> Terms:
+    ) -> CallOptions:
         if consistency is None and timeout is None and idempotency_key is None and r is None and w is None:
             return self._default_terms
         level: Any = maybe(text_of, "consistency", consistency or self._consistency)
-        return Terms(
+        return CallOptions(
             level,
             maybe(count_of, "r", r),
             maybe(count_of, "w", w),
@@ -386,7 +386,7 @@ class AsyncSession(AsyncKeys):
         return await self._of_client()
 
 
-async def _compare_and_write(store: Store, write: Put | Delete, expected: bytes, terms: Terms) -> Written:
+async def _compare_and_write(store: Store, write: Put | Delete, expected: bytes, terms: CallOptions) -> Written:
     """Writes if the value equals this one, by one request, as an idempotency key needs it. Raises VersionMismatch."""
     try:
         results: list[Written] = await store.txn([Compare(write.key, value=expected)], [write], terms)
@@ -395,7 +395,7 @@ async def _compare_and_write(store: Store, write: Put | Delete, expected: bytes,
     return results[0]
 
 
-async def _write_over_value(store: Store, write: Put | Delete, expected: bytes, terms: Terms) -> Written:
+async def _write_over_value(store: Store, write: Put | Delete, expected: bytes, terms: CallOptions) -> Written:
     """Writes if the value equals this one, whatever its version. Raises VersionMismatch."""
     now_s = time.monotonic
     deadline_s = now_s() + (store.timeout_s if terms.timeout_s is None else terms.timeout_s)

@@ -15,7 +15,7 @@ from typing import Any, Self
 
 from kvstore.api.limits import LIST_LIMIT_MAX
 from kvstore.backends.events import Event, News
-from kvstore.backends.store import Opened, Store, Terms
+from kvstore.backends.store import CallOptions, Opened, Store
 from kvstore.client.outage import Outage
 from kvstore.errors import NoNodeReachable, OutcomeUnknown, ReadFailed, Unavailable
 from kvstore.values import Entry, Page
@@ -142,7 +142,7 @@ class _View:
 
 
 async def _page(store: Store, prefix: str, after: str | None, limit: int, *, with_values: bool) -> Page:
-    return await store.page(prefix, after, limit, Terms("strong"), with_values=with_values)
+    return await store.page(prefix, after, limit, CallOptions("strong"), with_values=with_values)
 
 
 class AsyncWatch:

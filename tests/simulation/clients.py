@@ -28,7 +28,7 @@ from kvstore.cluster.model.requests import (
     Found,
     Listed,
     ListRequest,
-    NoRoom,
+    NoDiskSpace,
     Overloaded,
     ReadRequest,
     Unavailable,
@@ -423,7 +423,7 @@ class Client:
                 self.journal.told(operation, outcome.version)
             self._tell(operation, host, "unknown")
         else:
-            assert isinstance(outcome, Unavailable | Overloaded | NoRoom | Refused), outcome
+            assert isinstance(outcome, Unavailable | Overloaded | NoDiskSpace | Refused), outcome
             self._end(operation, host, "fail", None, type(outcome).__name__)
 
     def _end(self, operation: Operation, host: int, outcome: str, seen: str | None, why: str = "") -> None:

@@ -7,7 +7,7 @@ from itertools import count
 from typing import Any
 from unittest.mock import patch
 
-from kvstore.cluster.protocol.intents import Applied, Lock, TransactionStep
+from kvstore.cluster.protocol.intents import Applied, TransactionStep, WriteIntent
 from tests.simulation.journal import Violation
 from tests.simulation.ledger import SNAPSHOT
 from tests.simulation.machine import Machine
@@ -74,5 +74,5 @@ async def lock_again(world: World) -> None:
     context = machine.process.node.context
     with patch.object(context, "submit", wraps=context.submit) as submit:
         await client.carry_out(0, client.transfer_of(1))
-    late = next(call.args for call in submit.call_args_list if isinstance(call.args[1], Lock))
+    late = next(call.args for call in submit.call_args_list if isinstance(call.args[1], WriteIntent))
     world.loop.call_soon(context.submit, *late, context=machine.process.life.context)

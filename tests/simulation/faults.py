@@ -31,13 +31,13 @@ from kvstore.cluster.model.locks.state import LockState, acquired, released
 from kvstore.cluster.model.requests import Unavailable
 from kvstore.cluster.protocol import retries
 from kvstore.cluster.protocol.acceptor import Acceptor, newest
-from kvstore.cluster.protocol.intents import Attempt, Decision, Lock, Unlock, decision_of
-from kvstore.cluster.protocol.messages import Accept, Accepted, Answer, Lost
+from kvstore.cluster.protocol.intents import Attempt, ResolveIntent, TxnRecord, WriteIntent, decision_of
+from kvstore.cluster.protocol.messages import Accept, Accepted, NoReply, PeerResult
 from kvstore.cluster.protocol.prepared import Prepared, PreparedBallots, prepared_from
 from kvstore.cluster.protocol.proposer import Proposer
 from kvstore.cluster.protocol.quorum import Joint
 from kvstore.cluster.protocol.reader import Agreed, StrongRead
-from kvstore.cluster.protocol.steps import Answers
+from kvstore.cluster.protocol.steps import Replies
 from kvstore.cluster.rebalancing.topology_register import Cell, TopologyRegister
 from kvstore.cluster.recovery.startup_check import Verification
 from kvstore.cluster.recovery.state_loss import Recollection
@@ -141,7 +141,7 @@ def _nothing_is_own(self: Proposer, base: Record | None) -> bool:
     return False
 
 
-def _all_nack_means_no(self: Proposer, answers: Answers) -> None:
+def _all_nack_means_no(self: Proposer, answers: Replies) -> None:
     self._look_above(answers)
     if all(type(answer) is not Accepted for _, answer in answers):
         self.sent = None
@@ -222,8 +222,8 @@ def _always_may_be_sent(self: Hints, number: int) -> None:
 # -- forwarding --------------------------------------------------------------------------------------------------
 
 
-def _offer_again(self: Forwarding, slot: int, answer: Answer) -> None:
-    _answered(self, slot, Lost(sent=False) if isinstance(answer, Lost) else answer)
+def _offer_again(self: Forwarding, slot: int, answer: PeerResult) -> None:
+    _answered(self, slot, NoReply(sent=False) if isinstance(answer, NoReply) else answer)
 
 
 _answered = Forwarding._answered
@@ -332,7 +332,13 @@ class _DropsReadLocks(Transaction):
 
         async def propose_and_drop(steps: Any) -> Any:
             outcomes = await propose(steps)
-            await propose([(key, Unlock(attempt)) for key, step in steps if type(step) is Lock and key not in written])
+            await propose(
+                [
+                    (key, ResolveIntent(attempt))
+                    for key, step in steps
+                    if type(step) is WriteIntent and key not in written
+                ]
+            )
             return outcomes
 
         super().__init__(request, attempt, propose_and_drop, check)
@@ -342,7 +348,7 @@ class _DropsReadLocks(Transaction):
 
 
 async def _presume_abort(attempt: Attempt, key: bytes, propose: Propose) -> bool:
-    await propose([(key, Unlock(attempt))])
+    await propose([(key, ResolveIntent(attempt))])
     return True
 
 
@@ -350,7 +356,7 @@ def _prepared_from_own_record(ballot: int, own: ReplicaState | None, _: object) 
     return prepared_from(ballot, own, [])
 
 
-def _forget_aborts(record: Record | None) -> Decision:
+def _forget_aborts(record: Record | None) -> TxnRecord:
     return structs.replace(decision_of(record), aborted=())
 
 
@@ -679,7 +685,7 @@ FAULTS = (
         "late-prepare",
         "a verdict commits the very intents that it names",
         "a lock that comes again, late, is applied a second time",
-        lambda: [patch.object(Unlock, "commits", lambda unlock, _: unlock.committed != NONE)],
+        lambda: [patch.object(ResolveIntent, "commits", lambda unlock, _: unlock.committed != NONE)],
         coordinators.QUIET,
         coordinators.lock_again,
     ),

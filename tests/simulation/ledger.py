@@ -88,7 +88,7 @@ class Ledger:
 
     def _judge_snapshot(self, snapshot: Deal) -> None:
         """The logs have each line once, where its writer was told; the accounts have just the transfers of those."""
-        values = [result.told.value if result.told else b"" for result in snapshot.answer.results]
+        values = [result.returned_value.value if result.returned_value else b"" for result in snapshot.answer.results]
         shown = dict(zip((*ACCOUNTS, *LOGS), values, strict=True))
         due = dict.fromkeys(ACCOUNTS, 0)
         for deal in self.deals:
@@ -113,7 +113,7 @@ def _spans_of_deals(deals: Sequence[Deal]) -> Iterator[Span]:
     for deal in deals:
         yield deal, TIME, deal.start, deal.end
         for (key, edit), result in zip(deal.edits, deal.answer.results, strict=True):
-            if edit.writes or result.told:
+            if edit.writes or result.returned_value:
                 place = 2 * result.origin + (not edit.writes)
                 yield deal, key, place, place
 

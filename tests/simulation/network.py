@@ -37,10 +37,10 @@ from kvstore.cluster.protocol.messages import (
     DigestRead,
     Heartbeat,
     OnTopology,
+    PeerReply,
     Prepare,
     PrepareMany,
     Read,
-    Reply,
     Request,
     UnderEpoch,
     WrongEpoch,
@@ -206,7 +206,7 @@ class Connection:
         self._numbers = 0
         self._in_flight: dict[int, OnAnswer] = {}
         self._requests: list[tuple[int, Request]] = []
-        self._replies: list[tuple[int, Reply]] = []
+        self._replies: list[tuple[int, PeerReply]] = []
         self._fastest_ms: int | None = None
         self.is_up = True
         self.heard_s = network.loop.time()
@@ -314,7 +314,7 @@ class Connection:
             self._fastest_ms = difference
         return difference - self._fastest_ms
 
-    def _respond(self, number: int, reply: Reply) -> None:
+    def _respond(self, number: int, reply: PeerReply) -> None:
         if not self._replies:
             self._network.loop.call_soon(self._flush_replies)
         self._replies.append((number, reply))

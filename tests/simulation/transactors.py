@@ -137,9 +137,9 @@ class Transactor(Client):
                 self._written(operation, host, told, edit.condition)
 
     def _applied(self, operation: Operation, host: int, edit: Edit, result: Edited) -> None:
-        if not edit.condition.holds(result.told):
-            raise Violation(f"{self.name}: {edit} was applied to {result.told}")
-        old = result.told and text_of(result.told.value)
+        if not edit.condition.holds(result.returned_value):
+            raise Violation(f"{self.name}: {edit} was applied to {result.returned_value}")
+        old = result.returned_value and text_of(result.returned_value.value)
         if edit.writes:
             operation.kind = "cas"
             operation.expected = old

@@ -27,7 +27,7 @@ from unittest.mock import patch
 import structlog
 from msgspec import structs
 
-from kvstore.cluster.membership.health import Bar
+from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.membership.topology import Topology, form
 from kvstore.cluster.protocol.intents import DECISION_TYPE, Applied, decision_of, intent_of
 from kvstore.cluster.protocol.messages import Accept, AcceptMany, Request, UnderEpoch
@@ -167,7 +167,7 @@ class World:
             return False
         fitness = process.node.fitness
         damaged = process.node.replica.states.damaged
-        return not (fitness.bars & (Bar.RECOVERING | Bar.UNVERIFIED) or damaged or machine.folder.damaged)
+        return not (fitness.bars & (HealthFlag.RECOVERING | HealthFlag.UNVERIFIED) or damaged or machine.folder.damaged)
 
     def has_forgotten(self, machine: Machine, folder: MemoryFolder, is_rolled_back: bool) -> None:
         """Its folder is gone; this one is there."""

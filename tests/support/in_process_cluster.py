@@ -20,7 +20,7 @@ from typing import TypeVar
 
 from kvstore.cluster.coordination.driver import SWEEP_S
 from kvstore.cluster.link.connections import OnAnswer
-from kvstore.cluster.membership.health import Bar
+from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.membership.topology import Topology, form
 from kvstore.cluster.model.consistency import Level, majority
 from kvstore.cluster.model.requests import (
@@ -40,14 +40,14 @@ from kvstore.cluster.protocol.messages import (
     Accept,
     AcceptMany,
     DigestRead,
-    Lost,
+    NoReply,
+    PeerReply,
     Prepare,
     PrepareMany,
     Read,
     ReplicaRequest,
-    Reply,
     Request,
-    Unfit,
+    Unhealthy,
     is_harmless,
 )
 from kvstore.cluster.runtime.tasks import Tasks
@@ -184,18 +184,18 @@ class FakeTransport:
         if rule.then is not None:
             rule.then()
         if rule.fate in (Fate.UNSENT, Fate.LOST):
-            loop.call_soon(on_answer, slot, Lost(sent=rule.fate is Fate.LOST))
+            loop.call_soon(on_answer, slot, NoReply(sent=rule.fate is Fate.LOST))
         elif (reason := node.why_refuse(self._slot)) is not None and not is_harmless(request):
-            loop.call_soon(on_answer, slot, Unfit(reason))
+            loop.call_soon(on_answer, slot, Unhealthy(reason))
         elif rule.fate is not Fate.SILENT:
 
-            def respond(_: int, reply: Reply) -> None:
+            def respond(_: int, reply: PeerReply) -> None:
                 if rule.fate is Fate.ANSWER_LOST:
-                    loop.call_later(rule.answer_after_s, on_answer, slot, Lost(sent=True))
+                    loop.call_later(rule.answer_after_s, on_answer, slot, NoReply(sent=True))
                 else:
                     loop.call_later(rule.answer_after_s, arrive, node.recollection.mark(), reply)
 
-            def arrive(mark: tuple[int, int], reply: Reply) -> None:
+            def arrive(mark: tuple[int, int], reply: PeerReply) -> None:
                 self._network.nodes[self._slot].recollection.peers.told(slot, *mark)
                 on_answer(slot, reply)
 
@@ -296,7 +296,9 @@ class Cluster:
             await node.load()
             await node.start()
         down = self.network.down
-        await until(lambda: not any(node.fitness.bars & Bar.UNVERIFIED for node in self.nodes if node.slot not in down))
+        await until(
+            lambda: not any(node.fitness.bars & HealthFlag.UNVERIFIED for node in self.nodes if node.slot not in down)
+        )
         await asyncio.sleep(TURN_S)
 
     def key_led_by(self, slot: int) -> bytes:
@@ -350,9 +352,9 @@ class Cluster:
 
     # -- behind the scenes -------------------------------------------------------------------------------------
 
-    async def ask(self, slot: int, request: ReplicaRequest) -> Reply:
+    async def ask(self, slot: int, request: ReplicaRequest) -> PeerReply:
         """One message to one replica, as a peer would send it."""
-        answered: asyncio.Future[Reply] = asyncio.get_running_loop().create_future()
+        answered: asyncio.Future[PeerReply] = asyncio.get_running_loop().create_future()
         self.nodes[slot].on_request(request, 0, lambda _, reply: answered.set_result(reply), 0)
         return await answered
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import click
 
-from kvstore.cli.common.global_options import Choices
+from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.options import DURATION, NewPath, choices_options, option
 
 KEEP = 7
@@ -28,7 +28,12 @@ EXISTING = click.Path(exists=True, path_type=Path)
 @choices_options
 @click.pass_obj
 def backup_command(
-    choices: Choices, words: tuple[str, ...], since: Path | None, to: Path | None, keep: int | None, every: float | None
+    choices: CliOptions,
+    words: tuple[str, ...],
+    since: Path | None,
+    to: Path | None,
+    keep: int | None,
+    every: float | None,
 ) -> None:
     """Save the cluster as it is at one moment, while it serves.
 
@@ -69,7 +74,7 @@ def backup_command(
 )
 @choices_options
 @click.pass_obj
-def restore_command(choices: Choices, files: tuple[Path, ...], accept_partial: bool) -> None:
+def restore_command(choices: CliOptions, files: tuple[Path, ...], accept_partial: bool) -> None:
     """Fill a new, empty cluster of any size from a backup.
 
     Start its nodes first, and applications afterwards. FILE may be a folder, for its newest backup. Of backups that

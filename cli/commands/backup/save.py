@@ -13,7 +13,7 @@ from kvstore.backends.cluster.nodes import Nodes
 from kvstore.cli.common import signals
 from kvstore.cli.common.backup_files import checking, described, failures_told
 from kvstore.cli.common.errors import CommandFailed, ExitCode
-from kvstore.cli.common.global_options import Choices
+from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.output import note, show_fields
 from kvstore.cli.common.progress import Progress
 from kvstore.cluster.runtime.clock import SystemClock
@@ -34,12 +34,12 @@ class _OfAnotherCluster(CommandFailed):
     """What a backup was to build on."""
 
 
-def into_file(choices: Choices, path: Path, since: Path | None) -> None:
+def into_file(choices: CliOptions, path: Path, since: Path | None) -> None:
     """Raises CommandFailed, KvstoreError."""
     show_fields(described(_save(choices, lambda _: path, since)), choices.output)
 
 
-def into_folder(choices: Choices, folder: Path, keep: int, since: Path | None) -> None:
+def into_folder(choices: CliOptions, folder: Path, keep: int, since: Path | None) -> None:
     """Raises the same, and has removed nothing then."""
     with failures_told(), rotation.alone_in(folder):
         save = partial(_save, choices, lambda moment_ms: folder / rotation.name_of(moment_ms))
@@ -68,7 +68,7 @@ def repeat(make: Callable[[], None], folder: Path, every_s: float) -> None:
             time.sleep(min(every_s, RETRY_S))
 
 
-def _save(choices: Choices, path_at: PathAt, since: Path | None) -> Backup:
+def _save(choices: CliOptions, path_at: PathAt, since: Path | None) -> Backup:
     async def save(chain: Sequence[Backup]) -> Backup:
         async with Nodes(choices.endpoints, choices.credentials) as nodes:
             return await save_snapshot(nodes, path_at, chain, progress)

@@ -10,7 +10,7 @@ from pathlib import Path
 import click
 
 from kvstore.cli.common.errors import CommandFailed, ExitCode
-from kvstore.cli.common.global_options import Choices
+from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.options import choices_options
 from kvstore.cli.common.output import show_fields, wants_json
 from kvstore.cli.common.progress import Progress
@@ -27,7 +27,7 @@ _WANTED = "name the folder that the node has as --data"
 @click.argument("folder", metavar="DIR", type=click.Path(path_type=Path, readable=False))
 @choices_options
 @click.pass_obj
-def check_command(choices: Choices, folder: Path) -> ExitCode:
+def check_command(choices: CliOptions, folder: Path) -> ExitCode:
     """Look for damage in the folder of a stopped node.
 
     Says what is damaged, what the other members still have, and what to do. Changes nothing. The others are asked at

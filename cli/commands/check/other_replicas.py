@@ -14,7 +14,7 @@ from kvstore.backends.cluster.nodes import Nodes
 from kvstore.cli.commands.check.diagnosis import Diagnosis
 from kvstore.cli.commands.status import Sighting, ask_everybody, is_member
 from kvstore.cli.common.errors import GIVE_A_TOKEN
-from kvstore.cli.common.global_options import Choices
+from kvstore.cli.common.global_options import CliOptions
 from kvstore.cluster.link.discovery import who_listens
 from kvstore.cluster.link.handshake import PROTOCOL_VERSION, Identity
 from kvstore.cluster.membership.topology import Member, Topology
@@ -49,7 +49,7 @@ class Others:
         return "has damaged records" if member.overview.get("convergence", {}).get("quarantined") else "ready"
 
 
-async def ask_others(diagnosis: Diagnosis, choices: Choices) -> Others:
+async def ask_others(diagnosis: Diagnosis, choices: CliOptions) -> Others:
     """Asks the endpoints that were named, else the members that the folder knows. Silence is no error."""
     others = Others(files=choices.files)
     topology = diagnosis.topology

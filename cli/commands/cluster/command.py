@@ -10,7 +10,7 @@ import click
 from kvstore.api.addresses import parse_address, parse_name
 from kvstore.cli.common.connect import with_nodes
 from kvstore.cli.common.errors import ExitCode
-from kvstore.cli.common.global_options import Choices
+from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.options import Command, Read, choices_options, option
 
 if TYPE_CHECKING:
@@ -50,7 +50,7 @@ class _InOrder(click.Group):
 def _do(work: Callable[[Operator], Awaitable[ExitCode]]) -> ExitCode:
     from kvstore.cli.commands.cluster.actions import Operator  # noqa: PLC0415 - see cli/opening.py
 
-    choices: Choices = click.get_current_context().obj
+    choices: CliOptions = click.get_current_context().obj
     return with_nodes(choices, lambda nodes: work(Operator(nodes, choices.output)))
 
 

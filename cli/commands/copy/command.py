@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import click
 
-from kvstore.cli.common.global_options import Choices
+from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.options import DURATION, KEY, credentials_options, option, output_option_saying, together
 
 _own_credentials = together(
@@ -29,7 +29,7 @@ _own_credentials = together(
 @output_option_saying("How to show the result: a table at a terminal, JSON when piped, unless said.")
 @click.pass_obj
 def copy_command(
-    choices: Choices,
+    choices: CliOptions,
     /,
     source: str,
     target: str,

@@ -18,7 +18,7 @@ from kvstore.cli.commands.demo.acts import (
 )
 from kvstore.cli.commands.demo.story import NotSeen, Stage, Story
 from kvstore.cli.commands.dev import base_port_option
-from kvstore.cli.common.global_options import Choices
+from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.options import option, output_option_saying
 from kvstore.cli.common.output import note
 from kvstore.cli.common.signals import run
@@ -31,7 +31,7 @@ from kvstore.tools.local.cluster import ClusterFailed
 @base_port_option("Any that are free when absent.")
 @output_option_saying("json: the verdict on stdout, as data, and the story on stderr.")
 @click.pass_obj
-def demo_command(choices: Choices, *, keep: bool, base_port: int | None) -> int:
+def demo_command(choices: CliOptions, *, keep: bool, base_port: int | None) -> int:
     """Show what this store does, on three real nodes of its own.
 
     It takes less than a minute.

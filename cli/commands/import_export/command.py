@@ -26,7 +26,7 @@ from kvstore.api.platforms import IS_POSIX
 from kvstore.cli.commands.import_export.source_folder import SourceFile, Stored, Trouble, files_below, read_file
 from kvstore.cli.common.connect import for_reading, store_of
 from kvstore.cli.common.errors import CommandFailed, ExitCode, exit_code_of, in_words, not_on_windows
-from kvstore.cli.common.global_options import Choices
+from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.options import DURATION, KEY, LEVELS, choices_options, option, together
 from kvstore.cli.common.output import note, show_fields, visible, wants_json
 from kvstore.cli.common.progress import Progress
@@ -87,7 +87,7 @@ _options = together(
 @click.argument("folder", metavar="DIR", type=click.Path(path_type=Path, exists=True, file_okay=False))
 @_options
 @click.pass_obj
-def import_command(choices: Choices, /, *, folder: Path, **how: Any) -> int:
+def import_command(choices: CliOptions, /, *, folder: Path, **how: Any) -> int:
     """Put every file below DIR into the store, its path being the key.
 
     Files that `export` wrote get their keys, content types and times of expiry back; others have their type by their
@@ -102,7 +102,7 @@ def import_command(choices: Choices, /, *, folder: Path, **how: Any) -> int:
 @click.argument("folder", metavar="DIR", type=click.Path(path_type=Path, file_okay=False))
 @_options
 @click.pass_obj
-def export_command(choices: Choices, /, *, folder: Path, **how: Any) -> int:
+def export_command(choices: CliOptions, /, *, folder: Path, **how: Any) -> int:
     """Write every key as a file below DIR.
 
     Keys that can't be files there, and what a file can't say (an odd content type, when the value expires), stand in
@@ -120,7 +120,7 @@ def export_command(choices: Choices, /, *, folder: Path, **how: Any) -> int:
 
 def _transferred(
     verb: str,
-    choices: Choices,
+    choices: CliOptions,
     transfer: Callable[[AsyncClient, str, int, Progress], Awaitable[Report]],
     *,
     prefix: str,
@@ -175,7 +175,7 @@ def _explained(say: Callable[[str], None]) -> Iterator[None]:
         log.removeFilter(tell)
 
 
-def _concluded(verb: str, report: Report, choices: Choices) -> ExitCode:
+def _concluded(verb: str, report: Report, choices: CliOptions) -> ExitCode:
     """Shows the report and says how the command ends."""
     for trouble in report.failed:
         note(f"{verb}: left out {visible(trouble.path)}: {trouble.reason}")

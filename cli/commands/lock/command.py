@@ -22,7 +22,7 @@ from kvstore.cli.commands.lock.run import (
 )
 from kvstore.cli.common.connect import with_store
 from kvstore.cli.common.errors import CommandFailed, ExitCode
-from kvstore.cli.common.global_options import Choices
+from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.options import KEY, Command, choices_options, option, store_options, timeout_option, together
 from kvstore.cli.common.output import show_fields, show_rows, visible
 from kvstore.cli.common.signals import change
@@ -68,7 +68,7 @@ def elect_command() -> None:
 @permits_option
 @_on_store
 @click.pass_obj
-def acquire_command(choices: Choices, /, *, name: str, owner: str | None, **wishes: Any) -> None:
+def acquire_command(choices: CliOptions, /, *, name: str, owner: str | None, **wishes: Any) -> None:
     """Take the lock NAME and show its token, which renews and releases it, and its fence.
 
     Nobody renews it unless asked: see `lock renew`, or `lock run`, which does.
@@ -83,7 +83,7 @@ def acquire_command(choices: Choices, /, *, name: str, owner: str | None, **wish
 @option("--candidate", help="Who wants to lead, for others to see. [default: user@host:pid of the caller]")
 @_on_store
 @click.pass_obj
-def campaign_command(choices: Choices, /, *, name: str, candidate: str | None, **wishes: Any) -> None:
+def campaign_command(choices: CliOptions, /, *, name: str, candidate: str | None, **wishes: Any) -> None:
     """Lead NAME, if need be after its leader, and show the term and the token that renews it.
 
     Without --wait, the command tries once. It does not renew the lease: use `elect renew`, or use
@@ -95,7 +95,7 @@ def campaign_command(choices: Choices, /, *, name: str, candidate: str | None, *
 
 
 def _taken(
-    choices: Choices, what: str, name: str, owner: str | None, *, ttl: float, wait: float, permits: int
+    choices: CliOptions, what: str, name: str, owner: str | None, *, ttl: float, wait: float, permits: int
 ) -> Lease:
     """what: `the lock` or `the lead of`. Raises CommandFailed where others hold it."""
     who = default_owner(os.getppid()) if owner is None else owner  # who called us goes on; we don't
@@ -113,7 +113,7 @@ def _taken(
 @lock_command.command("renew", cls=TokenCommand)
 @_of_holder
 @click.pass_obj
-def renew_command(choices: Choices, *, name: str, token: str) -> None:
+def renew_command(choices: CliOptions, *, name: str, token: str) -> None:
     """Begin the lease of NAME anew. TOKEN may be - for a line of stdin, or stand in KVSTORE_LOCK_TOKEN."""
     _by_token(choices, "renewed", "the lock", name, token)
 
@@ -121,7 +121,7 @@ def renew_command(choices: Choices, *, name: str, token: str) -> None:
 @elect_command.command("renew", cls=TokenCommand)
 @_of_holder
 @click.pass_obj
-def renew_lead_command(choices: Choices, *, name: str, token: str) -> None:
+def renew_lead_command(choices: CliOptions, *, name: str, token: str) -> None:
     """Stay the leader of NAME. TOKEN may be - for a line of stdin, or stand in KVSTORE_LOCK_TOKEN."""
     _by_token(choices, "renewed", "the lead of", name, token)
 
@@ -129,7 +129,7 @@ def renew_lead_command(choices: Choices, *, name: str, token: str) -> None:
 @lock_command.command("release", cls=TokenCommand)
 @_of_holder
 @click.pass_obj
-def release_command(choices: Choices, *, name: str, token: str) -> None:
+def release_command(choices: CliOptions, *, name: str, token: str) -> None:
     """Give the lock NAME back. TOKEN may be - for a line of stdin, or stand in KVSTORE_LOCK_TOKEN."""
     _by_token(choices, "released", "the lock", name, token)
 
@@ -137,12 +137,12 @@ def release_command(choices: Choices, *, name: str, token: str) -> None:
 @elect_command.command("resign", cls=TokenCommand)
 @_of_holder
 @click.pass_obj
-def resign_command(choices: Choices, *, name: str, token: str) -> None:
+def resign_command(choices: CliOptions, *, name: str, token: str) -> None:
     """Give the lead of NAME to whoever is next. TOKEN may be - for a line of stdin, or stand in KVSTORE_LOCK_TOKEN."""
     _by_token(choices, "resigned", "the lead of", name, token)
 
 
-def _by_token(choices: Choices, done: str, what: str, name: str, token: str) -> None:
+def _by_token(choices: CliOptions, done: str, what: str, name: str, token: str) -> None:
     """done: renewed, released or resigned, as is shown in the end."""
     doing = "renewing" if done == "renewed" else "giving back"
     secret = token_of(token)
@@ -159,7 +159,7 @@ def _by_token(choices: Choices, done: str, what: str, name: str, token: str) -> 
 @name_argument
 @_on_store
 @click.pass_obj
-def show_command(choices: Choices, *, name: str) -> None:
+def show_command(choices: CliOptions, *, name: str) -> None:
     """Show who holds the lock NAME, since when by its fence, for how long still, and how many stand in line."""
     show_fields(_fields(_found(choices, "the lock", name)), choices.output)
 
@@ -168,14 +168,14 @@ def show_command(choices: Choices, *, name: str) -> None:
 @name_argument
 @_on_store
 @click.pass_obj
-def leader_command(choices: Choices, *, name: str) -> None:
+def leader_command(choices: CliOptions, *, name: str) -> None:
     """Show who leads NAME, in which term, and how many want to. Exit code 3 when nobody does."""
     info = _found(choices, "the lead of", name)
     fields = {"name": name, "leader": info.holder, "term": info.fence, "lease": _seconds(info.ttl)}
     show_fields({**fields, "expires_in": info.expires_in, "candidates": info.waiters}, choices.output)
 
 
-def _found(choices: Choices, what: str, name: str) -> LockInfo:
+def _found(choices: CliOptions, what: str, name: str) -> LockInfo:
     """Raises CommandFailed where nobody holds it."""
     info = with_store(choices, lambda store: store.lock_info(name, timeout_s=choices.timeout), only_reads=True)
     if info is None:
@@ -187,7 +187,7 @@ def _found(choices: Choices, what: str, name: str) -> LockInfo:
 @click.argument("prefix", type=KEY, default="")
 @_on_store
 @click.pass_obj
-def list_command(choices: Choices, *, prefix: str) -> None:
+def list_command(choices: CliOptions, *, prefix: str) -> None:
     """Show the locks that are held, those whose names start with PREFIX."""
     infos = with_store(choices, lambda store: store.locks(prefix, timeout_s=choices.timeout), only_reads=True)
     columns = ("name", "holder", "fence", "lease", "expires_in", "waiters", "permits")
@@ -215,7 +215,7 @@ def _seconds(seconds: float) -> str:
 @timeout_option
 @store_options
 @click.pass_obj
-def vote_command(choices: Choices, *, name: str, candidate: str | None, value: str | None) -> None:
+def vote_command(choices: CliOptions, *, name: str, candidate: str | None, value: str | None) -> None:
     """Propose CANDIDATE in the vote NAME, and show the winner. Without CANDIDATE, only show it.
 
     The first proposal to reach a majority wins, once and for ever; all others are told who won. That is no error:

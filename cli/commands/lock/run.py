@@ -29,7 +29,7 @@ from kvstore.backends.credentials import VARIABLES
 from kvstore.cli.common.child_process import CannotStart, CommandProcess, refuse_what_is_missing, take_signals
 from kvstore.cli.common.connect import store_of
 from kvstore.cli.common.errors import CommandFailed, ExitCode
-from kvstore.cli.common.global_options import Choices
+from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.options import DURATION, KEY, Command, Read, option, store_options, together, variable_of
 from kvstore.cli.common.output import note, visible
 from kvstore.errors import KvstoreError, LockHeld, LockLost, NotAllowed
@@ -144,7 +144,7 @@ _OWN_OPTIONS = ("--ttl", "--wait", "--owner", "--permits")
 @permits_option
 @store_options
 @click.pass_obj
-def run_command(choices: Choices, /, *, command: tuple[str, ...], owner: str | None, **lease: Any) -> int:
+def run_command(choices: CliOptions, /, *, command: tuple[str, ...], owner: str | None, **lease: Any) -> int:
     """Hold the lock NAME while COMMAND runs: kvstore lock run NAME -- COMMAND...
 
     The lock is renewed meanwhile, and released at the end. The command finds its fence in KVSTORE_FENCE (not with
@@ -171,7 +171,15 @@ class LockRun:
     """One run, from the wish for the lock to its release."""
 
     def __init__(
-        self, choices: Choices, command: Sequence[str], owner: str, *, name: str, ttl: float, wait: float, permits: int
+        self,
+        choices: CliOptions,
+        command: Sequence[str],
+        owner: str,
+        *,
+        name: str,
+        ttl: float,
+        wait: float,
+        permits: int,
     ) -> None:
         self._choices = choices
         self._command = command
@@ -277,7 +285,7 @@ def grace_s_of(ttl_s: float) -> float:
     return min(GRACE_S, ttl_s * GRACE_SHARE)
 
 
-def environment_of(ours: Mapping[str, str], choices: Choices, name: str, fence: int | None) -> dict[str, str]:
+def environment_of(ours: Mapping[str, str], choices: CliOptions, name: str, fence: int | None) -> dict[str, str]:
     """What the command finds: ours without the options of this command, and where the lock is, and which.
 
     A lease in KVSTORE_TTL, say, would be taken by `kvstore put` for the time after which its value expires.

@@ -11,7 +11,7 @@ import msgspec
 
 from kvstore.cli.commands.top.source import Source
 from kvstore.cli.common.connect import with_nodes
-from kvstore.cli.common.global_options import Choices
+from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.options import DURATION, nodes_options, option, output_option_saying
 from kvstore.cli.common.output import show_fields
 
@@ -25,7 +25,7 @@ INTERVAL_S_MIN = 0.1
 @nodes_options
 @output_option_saying("Tables, also when piped; or one snapshot as JSON.")
 @click.pass_obj
-def top_command(choices: Choices, once: bool, interval: float) -> None:
+def top_command(choices: CliOptions, once: bool, interval: float) -> None:
     """Show requests and times live, and which node is slow.
 
     `commit` is the time of a write to the disk, `link` a round trip to the nearest peer, `lag` how long the process

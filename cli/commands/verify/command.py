@@ -11,7 +11,7 @@ from click.core import ParameterSource
 from kvstore.api.platforms import IS_POSIX
 from kvstore.cli.commands.verify.render import judge_aloud, show_judgement
 from kvstore.cli.common.errors import CommandFailed, ExitCode, not_on_windows
-from kvstore.cli.common.global_options import Choices
+from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.options import DURATION, NewPath, Read, nodes_options, option, output_option_saying
 from kvstore.tools.verify.formats import FORMATS, INITIAL, guess_format, read_as
 from kvstore.tools.verify.history import HistoryError
@@ -87,7 +87,7 @@ def _workloads(text: str) -> tuple[str, ...]:
 @output_option_saying("Words (table), or JSON; words when absent, in a pipe too.")
 @click.pass_obj
 def verify_command(
-    choices: Choices,
+    choices: CliOptions,
     /,
     *,
     history: Path | None,

@@ -17,7 +17,7 @@ from kvstore.api.addresses import kind_of, without_user
 from kvstore.api.paths import WHOAMI
 from kvstore.backends.cluster.nodes import LOOK_TIMEOUT_S, Nodes
 from kvstore.backends.cluster.requests import transaction_of
-from kvstore.backends.store import Terms
+from kvstore.backends.store import CallOptions
 from kvstore.cli.commands.status import ask_each, nobody_among
 from kvstore.cli.commands.verify.render import judge_aloud, show_judgement
 from kvstore.cli.common.engines import troubles_of
@@ -139,7 +139,7 @@ async def _survey_nodes(plan: Plan, endpoints: Sequence[str]) -> Survey:
 async def _too_new(plan: Plan, nodes: Nodes, addresses: Sequence[str]) -> dict[str, str]:
     """The workloads that a node of an older version would refuse, or misunderstand."""
     newer = [kind.name for kind in NEWER if kind.name in plan.workloads]
-    probe = transaction_of([], [Get(plan.prefix + name) for name in "ab"], Terms("strong"))
+    probe = transaction_of([], [Get(plan.prefix + name) for name in "ab"], CallOptions("strong"))
     for address in addresses if newer else ():
         try:
             await nodes.ask(structs.replace(probe, only=address), LOOK_TIMEOUT_S)

@@ -14,7 +14,7 @@ import asyncio
 from msgspec.structs import replace
 
 from kvstore.cluster.coordination.coordinator import Coordinator
-from kvstore.cluster.coordination.services import Parts
+from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.link.transport import ask
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import Found, ReadOutcome, ReadRequest, Unavailable, VersionMissing
@@ -29,7 +29,7 @@ LAG_ROUNDS = 3
 """A version that is still missing after this many rounds is compared with the time of the last restore."""
 
 
-async def read_at_least(parts: Parts, coordinator: Coordinator, request: ReadRequest) -> ReadOutcome:
+async def read_at_least(parts: NodeServices, coordinator: Coordinator, request: ReadRequest) -> ReadOutcome:
     """Waits for its version, or a newer one, as long as the request allows."""
     now_s = parts.context.clock.monotonic_s
     key = request.key
@@ -43,7 +43,7 @@ async def read_at_least(parts: Parts, coordinator: Coordinator, request: ReadReq
         topology = parts.topology()
         rounds = rounds + 1
         without_it = set()
-        for slot in parts.context.roster.readable(topology.replicas_of(key)):
+        for slot in parts.context.peer_health.readable(topology.replicas_of(key)):
             within_s = min(ASK_S * rounds, deadline_s - now_s())
             held = await ask(parts.context.transport, slot, Read(key, value=True), within_s)
             if not isinstance(held, Held):
@@ -77,7 +77,7 @@ async def read_at_least(parts: Parts, coordinator: Coordinator, request: ReadReq
     return outcome
 
 
-async def _restored_ms(parts: Parts, coordinator: Coordinator, within_s: float) -> int | None:
+async def _restored_ms(parts: NodeServices, coordinator: Coordinator, within_s: float) -> int | None:
     """Return the Unix time at which the last restore began: 0 if there was none, None if the read fails."""
     if within_s <= 0:
         return None
@@ -87,7 +87,7 @@ async def _restored_ms(parts: Parts, coordinator: Coordinator, within_s: float) 
     return Mark.decode(None if found.record is None else found.record.value).began_ms
 
 
-async def _floor(parts: Parts, slot: int, key: bytes, within_s: float) -> int:
+async def _floor(parts: NodeServices, slot: int, key: bytes, within_s: float) -> int:
     """Of a key that the replica does not hold. A prepare without a ballot changes nothing, and its refusal tells."""
     refusal = await ask(parts.context.transport, slot, Prepare(key, NONE), within_s)
     return refusal.origin if isinstance(refusal, Refused) and refusal.ballot == NONE else NONE

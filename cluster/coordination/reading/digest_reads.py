@@ -13,8 +13,8 @@ from __future__ import annotations
 import asyncio
 from typing import Protocol
 
-from kvstore.cluster.coordination.driver import PATIENCE_S, Context, Watched
-from kvstore.cluster.protocol.messages import Answer, DigestRead, Digests
+from kvstore.cluster.coordination.driver import SLOW_REPLICA_S, HasDeadline, ProtocolContext
+from kvstore.cluster.protocol.messages import DigestRead, Digests, PeerResult
 from kvstore.cluster.runtime.tasks import safely
 from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record
@@ -40,7 +40,7 @@ class Reading(Protocol):
 class DigestReads:
     """Gathers the reads of one turn of the loop."""
 
-    def __init__(self, context: Context) -> None:
+    def __init__(self, context: ProtocolContext) -> None:
         self._context = context
         self._gathered: dict[int, _DigestRead] = {}
 
@@ -64,10 +64,10 @@ class DigestReads:
             safely(digest_read.ask, slot)
 
 
-class _DigestRead(Watched):
+class _DigestRead(HasDeadline):
     """The question to one replica."""
 
-    def __init__(self, context: Context, epoch: int) -> None:
+    def __init__(self, context: ProtocolContext, epoch: int) -> None:
         """epoch: that of its first read, and so the oldest."""
         self._context = context
         self.epoch = epoch
@@ -79,11 +79,11 @@ class _DigestRead(Watched):
         """Sends it."""
         context = self._context
         first_deadline_s = min(reading.deadline_s for reading, _ in self.readings)
-        self.patience_s = min(context.clock.monotonic_s() + PATIENCE_S, first_deadline_s)
+        self.slow_after_s = min(context.clock.monotonic_s() + SLOW_REPLICA_S, first_deadline_s)
         context.sweeper.add(self)
         context.transport.send(slot, context.under(self.epoch, DigestRead(self.keys)), self._answered)
 
-    def _answered(self, slot: int, answer: Answer) -> None:
+    def _answered(self, slot: int, answer: PeerResult) -> None:
         if self._is_over:
             return
         if type(answer) is not Digests or len(answer.ballots) != len(self.readings):
@@ -108,6 +108,6 @@ class _DigestRead(Watched):
         for reading, _ in self._end():
             safely(reading.start)
 
-    def hurry(self) -> None:
+    def on_slow_replicas(self) -> None:
         """The replica is slow: others may be faster."""
         self._give_up()

@@ -19,7 +19,7 @@ from collections.abc import Awaitable, Callable
 
 from msgspec.structs import replace
 
-from kvstore.cluster.coordination.driver import PATIENCE_S, Context
+from kvstore.cluster.coordination.driver import SLOW_REPLICA_S, ProtocolContext
 from kvstore.cluster.coordination.expiry import is_doubtful, is_expired
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.consistency import Level, fitted
@@ -34,7 +34,7 @@ from kvstore.cluster.model.requests import (
     TimedOut,
     Unavailable,
 )
-from kvstore.cluster.protocol.messages import Answer, Scan, Scanned
+from kvstore.cluster.protocol.messages import PeerResult, Scan, Scanned
 from kvstore.cluster.protocol.reader import shared_ballot
 from kvstore.cluster.runtime.byte_pool import in_chunks
 from kvstore.storage.ballot import NONE
@@ -56,7 +56,7 @@ Pages = dict[int, Scanned]
 class Listing:
     """Answers list requests."""
 
-    def __init__(self, context: Context, read: Read, topology: Callable[[], Topology], own_slot: int) -> None:
+    def __init__(self, context: ProtocolContext, read: Read, topology: Callable[[], Topology], own_slot: int) -> None:
         self._context = context
         self._read = read
         self._topology = topology
@@ -110,14 +110,14 @@ class Listing:
 
     def _targets(self, topology: Topology, request: ListRequest) -> tuple[int, ...] | Unavailable:
         """Whom to ask: this node alone where it may, holds everything and one answer is enough, else all that live."""
-        roster = self._context.roster
+        roster = self._context.peer_health
         suffices = request.level is not Level.STRONG and request.needed == 1 and roster.is_readable(self._own_slot)
         if suffices and _partition_short_of(topology, (self._own_slot,), 1) is None:
             return (self._own_slot,)
         return self._all_alive(topology, request)
 
     def _all_alive(self, topology: Topology, request: ListRequest) -> tuple[int, ...] | Unavailable:
-        roster = self._context.roster
+        roster = self._context.peer_health
         alive = tuple(m.slot for m in topology.members if roster.is_readable(m.slot))
         short = _partition_short_of(topology, alive, request.needed)
         return alive if short is None else Unavailable(request.needed, short, topology.names(alive))
@@ -134,25 +134,25 @@ class Listing:
         """The page of each target that answers in time."""
         scan = self._context.under(topology.epoch, Scan(request.prefix, after, limit + SCAN_SLACK, request.values))
         loop = asyncio.get_running_loop()
-        waiting: set[asyncio.Future[tuple[int, Answer]]] = set()
+        waiting: set[asyncio.Future[tuple[int, PeerResult]]] = set()
         for slot in targets:
-            future: asyncio.Future[tuple[int, Answer]] = loop.create_future()
+            future: asyncio.Future[tuple[int, PeerResult]] = loop.create_future()
             waiting.add(future)
             self._context.transport.send(slot, scan, _answering(future))
         answers = await self._collect(topology, request.needed, waiting, deadline_s)
         return {slot: answer for slot, answer in sorted(answers.items()) if isinstance(answer, Scanned)}
 
     async def _collect(
-        self, topology: Topology, needed: int, waiting: set[asyncio.Future[tuple[int, Answer]]], deadline_s: float
-    ) -> dict[int, Answer]:
+        self, topology: Topology, needed: int, waiting: set[asyncio.Future[tuple[int, PeerResult]]], deadline_s: float
+    ) -> dict[int, PeerResult]:
         """Waits for all, but for the slow ones only as long as the others don't suffice."""
-        answers: dict[int, Answer] = {}
+        answers: dict[int, PeerResult] = {}
         now_s = began_s = self._context.clock.monotonic_s()
         while waiting and now_s < deadline_s:
             scanned = tuple(slot for slot, answer in answers.items() if isinstance(answer, Scanned))
-            if now_s - began_s >= PATIENCE_S and _partition_short_of(topology, scanned, needed) is None:
+            if now_s - began_s >= SLOW_REPLICA_S and _partition_short_of(topology, scanned, needed) is None:
                 break
-            wait_s = min(PATIENCE_S, deadline_s - now_s)
+            wait_s = min(SLOW_REPLICA_S, deadline_s - now_s)
             done, waiting = await asyncio.wait(waiting, timeout=wait_s, return_when=asyncio.FIRST_COMPLETED)
             answers.update(future.result() for future in done)
             now_s = self._context.clock.monotonic_s()
@@ -201,8 +201,8 @@ def _start_of(request: ListRequest) -> bytes | None:
     return max(request.after or b"", BEHIND_INTERNAL)
 
 
-def _answering(future: asyncio.Future[tuple[int, Answer]]) -> Callable[[int, Answer], None]:
-    def on_answer(slot: int, answer: Answer) -> None:
+def _answering(future: asyncio.Future[tuple[int, PeerResult]]) -> Callable[[int, PeerResult], None]:
+    def on_answer(slot: int, answer: PeerResult) -> None:
         if not future.done():
             future.set_result((slot, answer))
 

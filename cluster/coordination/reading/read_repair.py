@@ -9,10 +9,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 
-from kvstore.cluster.coordination.driver import Context
+from kvstore.cluster.coordination.driver import ProtocolContext
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.changes import RENEW, Merge
-from kvstore.cluster.protocol.messages import Accept, Answer, Held, Outcome, Read, Refused
+from kvstore.cluster.protocol.messages import Accept, Held, Outcome, PeerResult, Read, Refused
 from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record
 
@@ -23,7 +23,7 @@ REPAIR_S = 5.0
 class Repair:
     """The repair of one key after one read."""
 
-    def __init__(self, context: Context, topology: Topology, key: bytes) -> None:
+    def __init__(self, context: ProtocolContext, topology: Topology, key: bytes) -> None:
         self._context = context
         self._topology = topology
         self._key = key
@@ -39,7 +39,7 @@ class Repair:
         elif returned is not None:
             self._spread(returned, tuple(slot for slot, record in held.items() if _ballot(record) < ballot))
 
-    def _fetched(self, slot: int, answer: Answer) -> None:
+    def _fetched(self, slot: int, answer: PeerResult) -> None:
         """The newer record, in full: it goes to all the others."""
         if type(answer) is Held and answer.record is not None:
             others = tuple(other for other in self._topology.replicas_of(self._key) if other != slot)
@@ -52,7 +52,7 @@ class Repair:
         for slot in slots:
             self._context.transport.send(slot, self._context.under(self._topology.epoch, accept), self._spread_to)
 
-    def _spread_to(self, slot: int, answer: Answer) -> None:
+    def _spread_to(self, slot: int, answer: PeerResult) -> None:
         """A refusal by a promise is cleared by a round of the primary, once."""
         record = self._record
         assert record is not None, "nothing is spread before it is known"
@@ -63,7 +63,7 @@ class Repair:
 
 
 def clear_promise(
-    context: Context, topology: Topology, key: bytes, record: Record, on_end: Callable[[Outcome], None]
+    context: ProtocolContext, topology: Topology, key: bytes, record: Record, on_end: Callable[[Outcome], None]
 ) -> None:
     """A promise whose proposer has died keeps a replica from taking this record: a round of the primary clears it.
 

@@ -9,12 +9,12 @@ import asyncio
 from collections.abc import Callable, Iterable
 from typing import Literal, NamedTuple
 
-from kvstore.cluster.coordination.driver import Context
+from kvstore.cluster.coordination.driver import ProtocolContext
 from kvstore.cluster.coordination.reading.listing import BEHIND_INTERNAL, keys_of
 from kvstore.cluster.link.transport import ask
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.protocol.intents import visible
-from kvstore.cluster.protocol.messages import Answer, Held, Read, Scan, Scanned, Unfit
+from kvstore.cluster.protocol.messages import Held, PeerResult, Read, Scan, Scanned, Unhealthy
 from kvstore.storage.engine import ScanEntry
 from kvstore.storage.keyspace import partition_of
 
@@ -82,7 +82,7 @@ def confirm(first: Compared | None, second: Compared) -> Compared:
 class Copies:
     """Asks replicas what they hold. Those to which a partition is still moving are left out."""
 
-    def __init__(self, context: Context, topology: Callable[[], Topology]) -> None:
+    def __init__(self, context: ProtocolContext, topology: Callable[[], Topology]) -> None:
         self._context = context
         self._topology = topology
 
@@ -136,7 +136,7 @@ class Copies:
         unheard = topology.names(slot for slot in answers if slot not in pages)
         return ComparedPage([*map(compared, keys)], end, unheard)
 
-    async def _ask(self, slots: Iterable[int], request: Read | Scan, timeout_s: float) -> dict[int, Answer | None]:
+    async def _ask(self, slots: Iterable[int], request: Read | Scan, timeout_s: float) -> dict[int, PeerResult | None]:
         """None of those that seem to be away."""
         transport = self._context.transport
         unasked = dict.fromkeys(slots)
@@ -145,9 +145,9 @@ class Copies:
         return unasked | dict(zip(alive, answers, strict=True))
 
 
-def _copy(node: str, answer: Answer | None, entry: ScanEntry | None, now_ms: int) -> Copy:
+def _copy(node: str, answer: PeerResult | None, entry: ScanEntry | None, now_ms: int) -> Copy:
     if not isinstance(answer, Held | Scanned):
-        return Copy(node, "unfit" if isinstance(answer, Unfit) else "unreachable")
+        return Copy(node, "unfit" if isinstance(answer, Unhealthy) else "unreachable")
     if entry is None:
         return Copy(node, "absent")
     if entry.tombstone:

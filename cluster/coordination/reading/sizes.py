@@ -10,9 +10,9 @@ import asyncio
 from collections import Counter, defaultdict
 from collections.abc import Collection, Sequence
 
-from kvstore.cluster.coordination.driver import PATIENCE_S
+from kvstore.cluster.coordination.driver import SLOW_REPLICA_S
 from kvstore.cluster.coordination.reading.digest_reads import KEYS_MAX
-from kvstore.cluster.coordination.services import Parts
+from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.link.transport import ask
 from kvstore.cluster.protocol.messages import DigestRead, Digests, Respond
 from kvstore.cluster.runtime.tasks import settle
@@ -26,7 +26,7 @@ _Lookup = tuple[Sequence[bytes], "asyncio.Future[Entries]"]
 class ValueSizes:
     """Looks up sizes in this node's replica, and asks other replicas where that is not enough."""
 
-    def __init__(self, parts: Parts) -> None:
+    def __init__(self, parts: NodeServices) -> None:
         self._parts = parts
         self._cache = parts.replica.states.cache
         self._queued: dict[int, list[_Lookup]] = {}
@@ -38,7 +38,7 @@ class ValueSizes:
             record = entry.state.record
             return 0 if record is None or record.value is None else len(record.value)
         parts = self._parts
-        if not self._cache.ever_held.is_new(key) or parts.fitness.bars:
+        if not self._cache.ever_held.is_new(key) or parts.health.bars:
             return None
         return 0 if parts.slot in parts.topology().replicas_of(key) else None
 
@@ -54,7 +54,9 @@ class ValueSizes:
         spare: defaultdict[int, list[bytes]] = defaultdict(list)
         count = topology.majority if quorum else 1
         for key in keys:
-            slots = sorted(parts.context.roster.readable(topology.replicas_of(key)), key=lambda one: one != parts.slot)
+            slots = sorted(
+                parts.context.peer_health.readable(topology.replicas_of(key)), key=lambda one: one != parts.slot
+            )
             for rank, slot in enumerate(slots):
                 (first if rank < count else spare)[slot].append(key)
         asked = {self._queue(slot, some, timeout_s): some for slot, some in first.items()}
@@ -63,7 +65,7 @@ class ValueSizes:
         deadline_s = now_s() + timeout_s
         newest: Entries = {}
         while asked and any(count > 0 for count in missing.values()) and (left_s := deadline_s - now_s()) > 0:
-            patience_s = min(PATIENCE_S, left_s) if spare else left_s
+            patience_s = min(SLOW_REPLICA_S, left_s) if spare else left_s
             done, _ = await asyncio.wait(asked, timeout=patience_s, return_when=asyncio.FIRST_COMPLETED)
             if not done:
                 asked |= {self._queue(slot, some, timeout_s): some for slot, some in spare.items()}

@@ -20,12 +20,12 @@ from typing import NamedTuple, TypeGuard, cast
 
 from msgspec.structs import replace
 
-from kvstore.cluster.coordination.driver import Context, Watched
+from kvstore.cluster.coordination.driver import HasDeadline, ProtocolContext
 from kvstore.cluster.coordination.writing.batch import Batch, Write, by_itself, tell
 from kvstore.cluster.model.changes import Compute, Put
 from kvstore.cluster.model.operations import Edit
 from kvstore.cluster.model.requests import ConditionKind, Conflict, Overloaded, Written
-from kvstore.cluster.protocol.intents import Lock
+from kvstore.cluster.protocol.intents import WriteIntent
 from kvstore.cluster.protocol.messages import Change, Outcome
 from kvstore.cluster.protocol.retries import request_of
 from kvstore.storage.ballot import NONE
@@ -57,7 +57,7 @@ class _Waiting(NamedTuple):
 class Contests:
     """Proposes changes that are on the condition that a version is there; where several meet, one at a time."""
 
-    def __init__(self, context: Context, propose: Callable[[Batch], None]) -> None:
+    def __init__(self, context: ProtocolContext, propose: Callable[[Batch], None]) -> None:
         self.context = context
         self.propose = propose
         self.of: dict[bytes, Contest] = {}
@@ -100,7 +100,7 @@ class Contests:
             tell(write, replace(outcome, turn=self._new_turn()))
 
 
-class Contest(Watched):
+class Contest(HasDeadline):
     """That of one key, as long as somebody waits."""
 
     def __init__(self, contests: Contests, key: bytes) -> None:
@@ -205,7 +205,7 @@ def is_beaten(outcome: Outcome) -> TypeGuard[Conflict]:
 
 def contestant_in(change: Change | Compute) -> Contestant | None:
     """The write that it is, if that is on the condition that a version is there. Who holds other keys can't wait."""
-    if type(change) is Lock and change.waits and not change.holds_others and len(change.edits) == 1:
+    if type(change) is WriteIntent and change.waits and not change.holds_others and len(change.edits) == 1:
         change = change.edits[0]
     elif type(change) is not Put:
         return None

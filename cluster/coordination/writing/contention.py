@@ -14,8 +14,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 
-from kvstore.cluster.coordination.driver import Context
-from kvstore.cluster.protocol.messages import Accept, Answer, Lost
+from kvstore.cluster.coordination.driver import ProtocolContext
+from kvstore.cluster.protocol.messages import Accept, NoReply, PeerResult
 from kvstore.storage.ballot import NONE, slot_of
 from kvstore.storage.record import ReplicaState
 
@@ -27,7 +27,7 @@ ANNOUNCING_S_MAX = 0.05
 """How long a weak write waits for the primary at most: far longer than a healthy answer takes."""
 
 
-class Company:
+class ContentionTracker:
     """What a primary knows of others."""
 
     def __init__(self, own_slot: int, now_s: Callable[[], float], weak_accepts: Sequence[int]) -> None:
@@ -37,13 +37,13 @@ class Company:
         self._weak_accepts = weak_accepts
         self._seen = [0] * len(weak_accepts)
         self._alone_from_s = [0.0] * len(weak_accepts)
-        self.came()
+        self.note_other_proposer()
 
-    def came(self) -> None:
+    def note_other_proposer(self) -> None:
         """Others were there as primaries, or may have been."""
         self._others_until_s = self._now_s() + ALONE_S
 
-    def is_alone(self, partition: int, state: ReplicaState | None) -> bool:
+    def is_uncontended(self, partition: int, state: ReplicaState | None) -> bool:
         """Whether nobody else seems to be at a key. state: what this node's replica has of it in memory."""
         now_s = self._now_s()
         if (count := self._weak_accepts[partition]) != self._seen[partition]:
@@ -58,7 +58,7 @@ class Company:
 class Announcements:
     """Of the weak writes of one node."""
 
-    def __init__(self, context: Context, partitions: int) -> None:
+    def __init__(self, context: ProtocolContext, partitions: int) -> None:
         self._context = context
         self._known_until_s = [float("-inf")] * partitions
 
@@ -70,20 +70,20 @@ class Announcements:
         self._known_until_s[partition] = now_s + ANNOUNCED_S
         return True
 
-    def make(self, partition: int, primary: int, accept: Accept, go_on: Callable[[Answer], None]) -> None:
+    def make(self, partition: int, primary: int, accept: Accept, proceed: Callable[[PeerResult], None]) -> None:
         """Has the primary's replica asked before all others, who may be asked when go_on(answer) is called."""
-        answers: list[Answer] = []
+        answers: list[PeerResult] = []
 
-        def end(answer: Answer) -> None:
+        def end(answer: PeerResult) -> None:
             answers.append(answer)
             if len(answers) == 1:
                 timer.cancel()
-                go_on(answer)
+                proceed(answer)
 
-        def answered(_: int, answer: Answer) -> None:
-            if type(answer) is not Lost:
+        def answered(_: int, answer: PeerResult) -> None:
+            if type(answer) is not NoReply:
                 self._known_until_s[partition] = self._context.clock.monotonic_s() + ANNOUNCED_S
             end(answer)
 
-        timer = asyncio.get_running_loop().call_later(ANNOUNCING_S_MAX, end, Lost(sent=True))
+        timer = asyncio.get_running_loop().call_later(ANNOUNCING_S_MAX, end, NoReply(sent=True))
         self._context.transport.send(primary, accept, answered)

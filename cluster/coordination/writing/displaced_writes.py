@@ -12,7 +12,7 @@ from collections import deque
 from collections.abc import Callable
 from functools import partial
 
-from kvstore.cluster.coordination.driver import Context
+from kvstore.cluster.coordination.driver import ProtocolContext
 from kvstore.cluster.coordination.hints import size_of
 from kvstore.cluster.coordination.pending_versions import OldestOrigins
 from kvstore.cluster.membership.topology import Topology
@@ -35,7 +35,7 @@ class MergeBack:
     """The records kept aside by this node, in memory with their values, and the task that brings them back."""
 
     def __init__(
-        self, context: Context, topology: Callable[[], Topology], forget: Callable[[bytes, int], object]
+        self, context: ProtocolContext, topology: Callable[[], Topology], forget: Callable[[bytes, int], object]
     ) -> None:
         """forget(key, origin) removes a record from the disk."""
         self._context = context

@@ -17,10 +17,10 @@ from typing import cast
 from msgspec.structs import replace
 
 from kvstore.cluster.admission.controller import Admission
-from kvstore.cluster.coordination.driver import BUDGET_SHARE, PATIENCE_S, Context, Watched
+from kvstore.cluster.coordination.driver import BUDGET_SHARE, SLOW_REPLICA_S, HasDeadline, ProtocolContext
 from kvstore.cluster.coordination.writing.batch import Batch, tell
 from kvstore.cluster.coordination.writing.primary import Primary
-from kvstore.cluster.membership.health import Fitness
+from kvstore.cluster.membership.health import NodeHealth
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.changes import Merge, Put
 from kvstore.cluster.model.operations import Edit, Edited
@@ -28,16 +28,16 @@ from kvstore.cluster.model.requests import Overloaded, Unavailable, Unknown, Wri
 from kvstore.cluster.protocol.disk_full import change_needs_room
 from kvstore.cluster.protocol.intents import keeps_others_waiting
 from kvstore.cluster.protocol.messages import (
-    Answer,
     Change,
     Forward,
     Forwarded,
     ForwardedMany,
     ForwardMany,
-    Lost,
+    NoReply,
     Outcome,
+    PeerResult,
     Respond,
-    Unfit,
+    Unhealthy,
 )
 from kvstore.cluster.protocol.retries import request_of
 from kvstore.cluster.runtime.clock import Clock
@@ -48,18 +48,20 @@ OfferToOthers = Callable[[Batch, Sequence[int], tuple[int, ...]], None]
 """See Coordinator.submit."""
 
 
-class Forwarding(Watched):
+class Forwarding(HasDeadline):
     """Some changes of a batch that have one primary, until each has an outcome or goes on to another node.
 
     The primary tells of each as soon as it has ended, so that one that hangs holds up none of the others.
     """
 
-    def __init__(self, context: Context, batch: Batch, places: Sequence[int], offer_to_others: OfferToOthers) -> None:
+    def __init__(
+        self, context: ProtocolContext, batch: Batch, places: Sequence[int], offer_to_others: OfferToOthers
+    ) -> None:
         self._context = context
         self._batch = batch
         self._offer_to_others = offer_to_others
         self.deadline_s = batch.deadline_s
-        self.patience_s = context.clock.monotonic_s() + PATIENCE_S
+        self.slow_after_s = context.clock.monotonic_s() + SLOW_REPLICA_S
         self._waiting = dict(enumerate(places))
         """Those without an outcome: their places in the message, and in the batch."""
 
@@ -74,7 +76,7 @@ class Forwarding(Watched):
         changes = cast("list[tuple[bytes, Put]]", [batch.changes[place] for place in self._waiting.values()])
         request: Forward | ForwardMany
         if len(changes) == 1:
-            if request_of(changes[0][1]) is not None and not context.roster.keeps_request_logs(primary):
+            if request_of(changes[0][1]) is not None and not context.peer_health.keeps_request_logs(primary):
                 self._go_on(batch)  # An older release would apply the write without logging its id.
                 return
             request = Forward(*changes[0], batch.needed, budget_ms, batch.passes)
@@ -86,12 +88,12 @@ class Forwarding(Watched):
         """They were handed over, and for these nothing came back in time."""
         self._nobody_knows(self._end())
 
-    def hurry(self) -> None:
+    def on_slow_replicas(self) -> None:
         """An answer takes its time; but who is silent altogether is not waited for."""
         if not self._context.transport.is_alive(self._primary):
             self._lost()
 
-    def _answered(self, slot: int, answer: Answer) -> None:
+    def _answered(self, slot: int, answer: PeerResult) -> None:
         if not self._waiting:
             return
         if type(answer) is Forwarded and len(self._waiting) == 1:
@@ -103,7 +105,7 @@ class Forwarding(Watched):
                 self._end()
             if told:
                 safely(self._batch.on_outcomes, told)
-        elif type(answer) is Lost and answer.sent:
+        elif type(answer) is NoReply and answer.sent:
             self._lost()
         else:  # not sent, or refused before anything was done with them
             self._go_on(self._batch)
@@ -150,7 +152,7 @@ class Forwards:
     """What other nodes forward to this one, because it is the primary of their keys."""
 
     def __init__(
-        self, primary: Primary, fitness: Fitness, topology: Callable[[], Topology], own_slot: int, clock: Clock
+        self, primary: Primary, fitness: NodeHealth, topology: Callable[[], Topology], own_slot: int, clock: Clock
     ) -> None:
         self._primary = primary
         self._fitness = fitness
@@ -169,7 +171,7 @@ class Forwards:
         changes = [(forward.key, forward.change)] if isinstance(forward, Forward) else forward.puts
         count = len(changes)
         if (why_unfit := self._why_unfit(left_s, changes)) is not None:
-            respond(token, Unfit(why_unfit))
+            respond(token, Unhealthy(why_unfit))
             return
         self.admission.look(began_s)
         if not self.admission.can_make(left_s) and not keeps_others_waiting(changes[0][1]):
@@ -205,7 +207,7 @@ class Forwards:
             if (reason := self._fitness.why_no_writes(is_room_needed)) is not None:
                 return reason
         topology = self._topology()
-        roster = self._primary.context.roster
+        roster = self._primary.context.peer_health
         for partition in set(slices_of([key for key, _ in changes], topology.partitions)):
             if not topology.keeps(self._own_slot, partition):
                 return "this node holds no replica of the key"

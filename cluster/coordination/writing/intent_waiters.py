@@ -11,12 +11,12 @@ from collections import deque
 from collections.abc import Callable
 from itertools import takewhile
 
-from kvstore.cluster.coordination.driver import Context, Watched
+from kvstore.cluster.coordination.driver import HasDeadline, ProtocolContext
 from kvstore.cluster.coordination.writing.batch import Write, tell
 from kvstore.cluster.coordination.writing.key_queue import QUEUE_MAX, RETRY_AFTER_S
 from kvstore.cluster.model.changes import Settle
 from kvstore.cluster.model.requests import Overloaded
-from kvstore.cluster.protocol.intents import BUSY, Attempt, Lock, Unlock, intent_of
+from kvstore.cluster.protocol.intents import BUSY, Attempt, ResolveIntent, WriteIntent, intent_of
 from kvstore.storage.record import Record
 
 PATIENCE_S = 0.25
@@ -27,7 +27,7 @@ HOLDS_LEFT_MIN = 2
 NEVER = float("inf")
 
 
-class Line(Watched):
+class Line(HasDeadline):
     """That of one key, while it is held or somebody waits."""
 
     def __init__(self, lines: Lines, key: bytes) -> None:
@@ -46,12 +46,12 @@ class Line(Watched):
         for write in overdue:
             tell(write, Overloaded(RETRY_AFTER_S))
 
-    def hurry(self) -> None:
+    def on_slow_replicas(self) -> None:
         """The holder takes its time; or who was let go has not become one."""
         if self.holder is None:
             self._lines.let_go(self)
         else:
-            self.patience_s = NEVER
+            self.slow_after_s = NEVER
             self._lines.look_after(self, self.holder)
 
     def pass_over(self, until_s: float) -> None:
@@ -59,11 +59,11 @@ class Line(Watched):
         hopeless = takewhile(lambda write: write[0].deadline_s < until_s and _is_first_lock(write), self.waiting)
         self.waiting.rotate(-len(list(hopeless)))
 
-    def turn_away(self, is_in_vain: Callable[[Lock], bool]) -> None:
+    def turn_away(self, is_in_vain: Callable[[WriteIntent], bool]) -> None:
         """These locks wait no longer; their coordinators try anew."""
         waiting, self.waiting, turned = self.waiting, deque(), deque[Write]()
         for write in waiting:
-            is_turned = isinstance(change := _change_of(write), Lock) and is_in_vain(change)
+            is_turned = isinstance(change := _change_of(write), WriteIntent) and is_in_vain(change)
             (turned if is_turned else self.waiting).append(write)
         for write in turned:
             tell(write, BUSY)
@@ -73,7 +73,7 @@ class Line(Watched):
         if self.holder == holder and is_over:
             self._lines.let_go(self)
         elif self.holder == holder:
-            self.patience_s = self._lines.context.clock.monotonic_s() + PATIENCE_S
+            self.slow_after_s = self._lines.context.clock.monotonic_s() + PATIENCE_S
 
 
 class Lines:
@@ -82,7 +82,7 @@ class Lines:
     look_after: Callable[[Line, Attempt], None]
     """Ends the intent if its attempt was left, and tells the line. Set by transactions/transactions.py."""
 
-    def __init__(self, context: Context, put_first: Callable[[bytes, list[Write]], None]) -> None:
+    def __init__(self, context: ProtocolContext, put_first: Callable[[bytes, list[Write]], None]) -> None:
         """put_first: has these proposed before all others that wait for their turn at the key."""
         self.context = context
         self._put_first = put_first
@@ -93,7 +93,7 @@ class Lines:
         intent = intent_of(record)
         line = self.of.get(key)
         if intent is None:
-            if line is not None and (line.holder is not None or type(change) is Lock):
+            if line is not None and (line.holder is not None or type(change) is WriteIntent):
                 self.let_go(line)
             return
         if line is None:
@@ -101,7 +101,7 @@ class Lines:
             self.context.sweeper.add(line)
         if line.holder != intent.attempt:
             line.holder, line.since_s = intent.attempt, self.context.clock.monotonic_s()
-            line.patience_s = line.since_s + (PATIENCE_S if is_new else 0)
+            line.slow_after_s = line.since_s + (PATIENCE_S if is_new else 0)
             if intent.attempt.has_precedence:
                 line.turn_away(lambda lock: lock.holds_others)
 
@@ -113,15 +113,15 @@ class Lines:
         if line is None or line.holder is None:
             return False
         match change:
-            case Unlock() | Settle(renew=True) | Lock(attempt=line.holder):
+            case ResolveIntent() | Settle(renew=True) | WriteIntent(attempt=line.holder):
                 return False
-            case Lock(waits=False):
+            case WriteIntent(waits=False):
                 tell(write, BUSY)
-            case Lock(holds_others=True) if line.holder.has_precedence:
+            case WriteIntent(holds_others=True) if line.holder.has_precedence:
                 tell(write, BUSY)
             case _ if len(line.waiting) >= QUEUE_MAX:
                 tell(write, Overloaded(RETRY_AFTER_S))
-            case Lock(holds_others=True):
+            case WriteIntent(holds_others=True):
                 line.waiting.insert(sum(map(_holds_others, line.waiting)), write)
             case _:
                 line.waiting.append(write)
@@ -132,11 +132,11 @@ class Lines:
         """Nobody holds it: those go on that are before the next who will, and that one."""
         now_s = self.context.clock.monotonic_s()
         line.holder = None
-        line.patience_s = now_s + PATIENCE_S
+        line.slow_after_s = now_s + PATIENCE_S
         if len(line.waiting) >= LONG:
             line.pass_over(now_s + HOLDS_LEFT_MIN * (now_s - line.since_s))
         going: list[Write] = []
-        while line.waiting and not (going and type(_change_of(going[-1])) is Lock):
+        while line.waiting and not (going and type(_change_of(going[-1])) is WriteIntent):
             going.append(line.waiting.popleft())
         if not line.waiting:
             del self.of[line.key]
@@ -150,8 +150,8 @@ def _change_of(write: Write) -> object:
 
 
 def _is_first_lock(write: Write) -> bool:
-    return isinstance(change := _change_of(write), Lock) and not change.holds_others
+    return isinstance(change := _change_of(write), WriteIntent) and not change.holds_others
 
 
 def _holds_others(write: Write) -> bool:
-    return isinstance(change := _change_of(write), Lock) and change.holds_others
+    return isinstance(change := _change_of(write), WriteIntent) and change.holds_others

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections import deque
 from itertools import islice
 
-from kvstore.cluster.coordination.driver import Watched
+from kvstore.cluster.coordination.driver import HasDeadline
 from kvstore.cluster.coordination.writing.batch import Write, tell
 from kvstore.cluster.model.requests import Overloaded
 
@@ -29,7 +29,7 @@ WEIGHT = 0.2
 RETRY_AFTER_S = 1.0
 
 
-class KeyQueue(Watched):
+class KeyQueue(HasDeadline):
     """The queue of one key; somebody's turn it is, whether others wait or not. Made and dropped with each write."""
 
     def __init__(self) -> None:

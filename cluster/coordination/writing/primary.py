@@ -27,11 +27,11 @@ from typing import cast
 
 import structlog
 
-from kvstore.cluster.coordination.driver import Context, Drive
+from kvstore.cluster.coordination.driver import ProtocolContext, ProtocolDriver
 from kvstore.cluster.coordination.writing.batch import Batch, Write, tell
 from kvstore.cluster.coordination.writing.cas_queue import Contests, contestant_in
 from kvstore.cluster.coordination.writing.coalescing import ROOM, coalesced, folded, logged_run, take_refused
-from kvstore.cluster.coordination.writing.contention import Company
+from kvstore.cluster.coordination.writing.contention import ContentionTracker
 from kvstore.cluster.coordination.writing.intent_waiters import Lines
 from kvstore.cluster.coordination.writing.key_queue import KeyQueue
 from kvstore.cluster.coordination.writing.rounds import Turn, messages_of, votes_of
@@ -52,7 +52,7 @@ from kvstore.cluster.model.operations import Edit, Edited
 from kvstore.cluster.model.requests import Conflict, Overloaded, Unavailable, Unknown, Written
 from kvstore.cluster.protocol import retries
 from kvstore.cluster.protocol.extra_replication import Spread
-from kvstore.cluster.protocol.intents import Lock, Unlock, keeps_others_waiting
+from kvstore.cluster.protocol.intents import ResolveIntent, WriteIntent, keeps_others_waiting
 from kvstore.cluster.protocol.messages import (
     Accept,
     Change,
@@ -86,10 +86,10 @@ class Primary:
 
     def __init__(
         self,
-        context: Context,
+        context: ProtocolContext,
         prepared: PreparedBallots,
         topology: Callable[[], Topology],
-        company: Company,
+        company: ContentionTracker,
         *,
         clock_offset_max_s: float,
         unprepared: UnpreparedPuts,
@@ -213,7 +213,7 @@ class Primary:
         expired_up_to = self.prepared.expired_up_to()
         there = votes_of(writes, topology)(alive)
         if there < topology.n:
-            self.company.came()
+            self.company.note_other_proposer()
         for write in self._beginning(writes):
             batch, place = write
             key, change = batch.changes[place]
@@ -298,7 +298,7 @@ class Primary:
         return is_taken
 
     def _is_alone(self, key: bytes, topology: Topology) -> bool:
-        return self.company.is_alone(partition_of(key, topology.partitions), self.prepared.own_state(key))
+        return self.company.is_uncontended(partition_of(key, topology.partitions), self.prepared.own_state(key))
 
     def _accept(self, key: bytes, change: Change | Compute, prepared: Prepared, next_ballot: int) -> Accept | None:
         """What is sent where nothing stands in the way of a prepared ballot; if something does, it stays prepared."""
@@ -366,7 +366,7 @@ class Primary:
             queue.behind = len(queue.waiting)
         votes = topology.votes_of(key)
         if retries.request_of(change) is not None:
-            votes = retries.votes_of_log_keepers(votes, self.context.roster.keeps_request_logs)
+            votes = retries.votes_of_log_keepers(votes, self.context.peer_health.keeps_request_logs)
         proposer = Proposer(
             key,
             change,
@@ -383,7 +383,7 @@ class Primary:
         decided = partial(self.decided, write, topology)
         undecided = partial(self._undecided, write, proposer)
         slots = topology.replicas_of(key)
-        Drive(self.context, key, steps, slots, batch.deadline_s, decided, undecided, topology, votes).start()
+        ProtocolDriver(self.context, key, steps, slots, batch.deadline_s, decided, undecided, topology, votes).start()
 
     def decided(self, write: Write, topology: Topology, end: Chosen | Refuted | Uncertain) -> None:
         """What became of it."""
@@ -403,7 +403,7 @@ class Primary:
         is_done = isinstance(end, Chosen) or (isinstance(change, Settle) and change.is_remembered(end.record))
         is_done = is_done or isinstance(logged, Written | Edited)
         is_short = topology.votes_of(key)(end.slots) < batch.needed
-        if is_short and end.record is not None and (is_done or isinstance(change, Unlock)):
+        if is_short and end.record is not None and (is_done or isinstance(change, ResolveIntent)):
             self.release(key)
             self._spread(write, topology, end.record, end)
         else:
@@ -450,7 +450,7 @@ class Primary:
             tell(write, Unknown(batch.needed, max(len(names), topology.majority), names, record.origin))
 
         asked = topology.replicas_of(key)
-        Drive(self.context, key, spread.run(), asked, batch.deadline_s, reached, fell_short, topology).start()
+        ProtocolDriver(self.context, key, spread.run(), asked, batch.deadline_s, reached, fell_short, topology).start()
 
 
 def _outcome_of(change: Change | Compute, end: Chosen | Refuted, names: tuple[str, ...]) -> Outcome | Computed:
@@ -465,7 +465,7 @@ def _outcome_of(change: Change | Compute, end: Chosen | Refuted, names: tuple[st
             return edit.outcome(over, record.origin, names)
         case Edit() as edit, _:
             return edit.outcome(end.record, NONE, names)
-        case Lock(edits=[edit]), _ if not is_intent(end.record):
+        case WriteIntent(edits=[edit]), _ if not is_intent(end.record):
             if isinstance(refusal := edit.outcome(end.record, NONE, names), Conflict):
                 return refusal  # which is given its turn: see contests.py
     return Settled(end.record, names)

@@ -12,7 +12,7 @@ import asyncio
 from collections.abc import Callable, Collection, Container
 from functools import partial
 
-from kvstore.cluster.coordination.driver import Context
+from kvstore.cluster.coordination.driver import ProtocolContext
 from kvstore.cluster.coordination.writing.batch import Write, by_itself, tell
 from kvstore.cluster.coordination.writing.forwarding import OfferToOthers
 from kvstore.cluster.coordination.writing.primary import Primary
@@ -40,7 +40,7 @@ class Succession:
 
     def __init__(
         self,
-        context: Context,
+        context: ProtocolContext,
         primary: Primary,
         offer: OfferToOthers,
         topology: Callable[[], Topology],
@@ -75,7 +75,7 @@ class Succession:
     async def _relieve(self, slot: int) -> None:
         """A node that returns is fit by the word of some, and may not have met the one that stood in for it yet. One
         of the older protocol can't be asked, and has a moment to end what it has begun."""
-        roster = self._context.roster
+        roster = self._context.peer_health
         end_s = self._now_s() + HOLD_S
         await until(lambda: slot in roster.protocols, HOLD_S, LOOK_S)
         await until(partial(roster.can_move, slot), min(MEET_S, end_s - self._now_s()), LOOK_S)
@@ -84,7 +84,7 @@ class Succession:
 
     def entered(self, before: Topology) -> None:
         """Partitions have other replicas than under that topology."""
-        primary_of = self._context.roster.primary_of
+        primary_of = self._context.peer_health.primary_of
         own = self._own_slot
         pairs = enumerate(zip(before.replica_slots, self._topology().replica_slots, strict=True))
         gained = {one: was for one, (old, new) in pairs if primary_of(new) == own != (was := primary_of(old))}
@@ -95,7 +95,7 @@ class Succession:
         """Answers when nothing is under way here of which that node is the primary."""
 
         def is_through() -> bool:
-            is_known = self._context.roster.is_writable(request.slot, needs_room=False)
+            is_known = self._context.peer_health.is_writable(request.slot, needs_room=False)
             return is_known and all(self._primary_of(key) != request.slot for key in self._under_way())
 
         self._pass_on()
@@ -117,7 +117,7 @@ class Succession:
 
     def _primary_of(self, key: bytes) -> int | None:
         slots = self._topology().replicas_of(key)
-        return self._context.roster.primary_of([slot for slot in slots if slot not in self._retired])
+        return self._context.peer_health.primary_of([slot for slot in slots if slot not in self._retired])
 
     @property
     def _retired(self) -> tuple[int, ...]:

@@ -16,7 +16,7 @@ import asyncio
 from collections.abc import Callable, Iterator, Sequence
 from typing import Generic, Protocol, TypeVar
 
-from kvstore.cluster.coordination.driver import Context, Watched
+from kvstore.cluster.coordination.driver import HasDeadline, ProtocolContext
 from kvstore.cluster.coordination.writing.batch import Write
 from kvstore.cluster.membership.topology import Topology, Voters
 from kvstore.cluster.protocol.disk_full import change_needs_room
@@ -24,8 +24,8 @@ from kvstore.cluster.protocol.messages import (
     Accept,
     AcceptedMany,
     AcceptMany,
-    Answer,
-    Lost,
+    NoReply,
+    PeerResult,
     PrepareMany,
     PromisedMany,
 )
@@ -48,7 +48,7 @@ class Turn:
 
     def __init__(
         self,
-        context: Context,
+        context: ProtocolContext,
         topology: Callable[[], Topology],
         begin: Callable[[list[Write], list[int], Topology], None],
         *,
@@ -74,7 +74,7 @@ class Turn:
         writes = self._writes
         self._writes = []
         topology = self._topology()
-        writable = self._context.roster.writable
+        writable = self._context.peer_health.writable
         alike: dict[Voters, list[Write]] = {}
         if topology.is_changed:  # N may have fallen since they were asked for
             for batch, _ in writes:
@@ -109,13 +109,13 @@ def _merged(groups: dict[Voters, list[Write]]) -> dict[Voters, list[Write]]:
 class Owner(Protocol):
     """Whoever began a round, and goes on with what comes of it."""
 
-    context: Context
+    context: ProtocolContext
 
 
 OwnerType = TypeVar("OwnerType", bound=Owner)
 
 
-class Round(Watched, Generic[OwnerType]):
+class Round(HasDeadline, Generic[OwnerType]):
     """One of them, until each of its writes is granted or left. Subclasses say what comes of it."""
 
     hedges = False
@@ -181,7 +181,7 @@ class Round(Watched, Generic[OwnerType]):
             for slot in reversed(self.asked):  # A primary comes last, so its commit does not delay the messages.
                 self.context.transport.send(slot, request, self._answered)
 
-    def _answered(self, slot: int, answer: Answer) -> None:
+    def _answered(self, slot: int, answer: PeerResult) -> None:
         if not self._open:
             return
         self._outstanding.discard(slot)
@@ -191,13 +191,13 @@ class Round(Watched, Generic[OwnerType]):
                 self._left_by.setdefault(place, []).append(slot)
             if type(answer) is AcceptedMany:
                 self.unpromised.update(answer.unpromised)
-        elif type(answer) is Lost:
+        elif type(answer) is NoReply:
             self.lost.append(slot)
         self._count()
         if not self._open:
             self._end()
-        elif self.patience_s == float("inf") and (self._left_by or self._is_hedging):
-            self.patience_s = self.context.clock.monotonic_s() + PATIENCE_S
+        elif self.slow_after_s == float("inf") and (self._left_by or self._is_hedging):
+            self.slow_after_s = self.context.clock.monotonic_s() + PATIENCE_S
 
     @property
     def _is_hedging(self) -> bool:
@@ -244,9 +244,9 @@ class Round(Watched, Generic[OwnerType]):
         else:
             self._end()
 
-    def hurry(self) -> None:
+    def on_slow_replicas(self) -> None:
         """What somebody did not grant, and others are slow to, does not wait for them: they may be paused."""
-        self.patience_s = float("inf")
+        self.slow_after_s = float("inf")
         self._leave([place for place in self._open if self._is_hedging or place in self._left_by])
         if not self._open:
             self._end()

@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Protocol, cast
 
-from kvstore.cluster.coordination.driver import Context
+from kvstore.cluster.coordination.driver import ProtocolContext
 from kvstore.cluster.coordination.writing.batch import Batch, Write
-from kvstore.cluster.coordination.writing.contention import Company
+from kvstore.cluster.coordination.writing.contention import ContentionTracker
 from kvstore.cluster.coordination.writing.key_queue import KeyQueue
 from kvstore.cluster.coordination.writing.rounds import Round
 from kvstore.cluster.membership.topology import Topology
@@ -20,8 +20,8 @@ from kvstore.cluster.model.requests import Unavailable, Unknown, Written
 from kvstore.cluster.protocol.messages import (
     Accept,
     AcceptMany,
-    Answer,
     Outcome,
+    PeerResult,
     PrepareMany,
     PromisedMany,
 )
@@ -36,9 +36,9 @@ from kvstore.cluster.runtime.tasks import safely
 class Proposing(Protocol):
     """The part of a Primary that its rounds use. primary.py documents these members."""
 
-    context: Context
+    context: ProtocolContext
     prepared: PreparedBallots
-    company: Company
+    company: ContentionTracker
     queues: dict[bytes, KeyQueue | None]
 
     def release(self, key: bytes) -> None:
@@ -91,7 +91,7 @@ class AcceptRound(Round[Proposing]):
 
     def left(self, place: int) -> None:
         """Run the full protocol for an accept that did not reach a majority."""
-        self.owner.company.came()
+        self.owner.company.note_other_proposer()
         self.owner.converse(self.writes[place], self.topology, self.request.accepts[place])
 
     def overdue(self, place: int) -> None:
@@ -141,7 +141,7 @@ class ComparingPrepareRound(PrepareRound):
         self._summaries = {}
         super().begin()
 
-    def _answered(self, slot: int, answer: Answer) -> None:
+    def _answered(self, slot: int, answer: PeerResult) -> None:
         if self._open and type(answer) is PromisedMany:
             if answer.summaries is None or len(answer.summaries) != len(self.writes):  # an older node
                 answer = PromisedMany(list(range(len(self.writes))))

@@ -18,7 +18,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
-from kvstore.cluster.coordination.driver import Context, Drive, Watched
+from kvstore.cluster.coordination.driver import HasDeadline, ProtocolContext, ProtocolDriver
 from kvstore.cluster.coordination.hints import Hints, KeepAside
 from kvstore.cluster.coordination.writing.batch import Batch, Write, tell
 from kvstore.cluster.coordination.writing.contention import Announcements
@@ -27,7 +27,7 @@ from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.changes import Put
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import Unavailable, Unknown, WriteOutcome, Written
-from kvstore.cluster.protocol.messages import Accept, AcceptMany, Answer
+from kvstore.cluster.protocol.messages import Accept, AcceptMany, PeerResult
 from kvstore.cluster.protocol.weak_write import Outrun, Stuck, Taken, WeakWrite, is_surely_without
 from kvstore.cluster.replica.replica import Replica
 from kvstore.cluster.runtime.tasks import safely
@@ -49,7 +49,7 @@ class WeakWriter:
 
     def __init__(
         self,
-        context: Context,
+        context: ProtocolContext,
         replica: Replica,
         topology: Callable[[], Topology],
         own_slot: int,
@@ -149,7 +149,7 @@ class _WeakRound(Round[WeakWriter]):
 
     def granted(self, places: list[int], slots: tuple[int, ...]) -> None:
         """As many as were asked for have them on disk. Who is merely slow was sent them; who is gone needs a hint."""
-        is_anybody_gone = self.lost or not all(map(self.context.roster.is_writable, self.asked))
+        is_anybody_gone = self.lost or not all(map(self.context.peer_health.is_writable, self.asked))
         names = self.topology.names(slots)
         told: dict[Batch, list[tuple[int, Written]]] = {}
         for at in places:
@@ -179,7 +179,7 @@ class _WeakRound(Round[WeakWriter]):
         return writing
 
 
-class _WeakWriting(Watched):
+class _WeakWriting(HasDeadline):
     """One of them. In the sweeper only while it waits for this node's own disk."""
 
     def __init__(self, writer: WeakWriter, write: Write, record: Record, topology: Topology) -> None:
@@ -215,7 +215,7 @@ class _WeakWriting(Watched):
         self._write.taken.update(names)
         self._write.lost = list(lost)
 
-    def announced(self, answer: Answer) -> None:
+    def announced(self, answer: PeerResult) -> None:
         """Begins, now that the key's primary has been asked for itself, and has answered this."""
         if not is_surely_without(answer, self._record):
             self.heard((), [])
@@ -229,7 +229,7 @@ class _WeakWriting(Watched):
         context = self._writer.context
         slots = self._topology.replicas_of(self._key)
         until_s = self._batch.asked_until_s
-        Drive(
+        ProtocolDriver(
             context, self._key, self._write.run(), slots, until_s, self._ended, self.fell_short, self._topology
         ).start()
 
@@ -258,7 +258,7 @@ class _WeakWriting(Watched):
         """The home replicas that will not have it by themselves. One that is merely slow will, for it was sent it."""
         write = self._write
         by_slot = self._topology.by_slot
-        is_writable = self._writer.context.roster.is_writable
+        is_writable = self._writer.context.peer_health.is_writable
         needs_room = self._record.value is not None
         return tuple(
             slot

@@ -6,7 +6,7 @@ LockOutcome                     changed?
 ├── LockBusy                    no: others hold it, and the wait is over
 ├── LockLost                    no: the token holds nothing any more
 ├── Unavailable, Overloaded,
-│   NoRoom                      no
+│   NoDiskSpace                      no
 └── Unknown                     may be, now or later; a grant that nobody was told of is given back
 """
 
@@ -17,7 +17,7 @@ from typing import Protocol
 
 import msgspec
 
-from kvstore.cluster.model.requests import NoRoom, Overloaded, TimedOut, Unavailable, Unknown
+from kvstore.cluster.model.requests import NoDiskSpace, Overloaded, TimedOut, Unavailable, Unknown
 
 
 class LockGranted(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=11):
@@ -112,7 +112,7 @@ class Client(Protocol):
         """Calls back once when the connection ends; at once if it has."""
 
 
-LockFailure = Unavailable | Overloaded | NoRoom | Unknown
+LockFailure = Unavailable | Overloaded | NoDiskSpace | Unknown
 AcquireOutcome = LockGranted | LockBusy | LockFailure
 RenewOutcome = LockGranted | LockLost | LockFailure
 ReleaseOutcome = LockReleased | LockLost | LockFailure

@@ -18,8 +18,8 @@ from functools import partial
 
 import structlog
 
-from kvstore.cluster.coordination.services import Parts
-from kvstore.cluster.protocol.messages import Reply, Respond, Unfit
+from kvstore.cluster.coordination.services import NodeServices
+from kvstore.cluster.protocol.messages import PeerReply, Respond, Unhealthy
 from kvstore.cluster.protocol.repair_messages import (
     CompareEntries,
     CompareLeaves,
@@ -74,7 +74,7 @@ class Found:
 class Comparing:
     """Compares this node's replicas with those of its peers."""
 
-    def __init__(self, parts: Parts, ledger: Ledger, on_higher_floor: OnHigherFloor) -> None:
+    def __init__(self, parts: NodeServices, ledger: Ledger, on_higher_floor: OnHigherFloor) -> None:
         self._parts = parts
         self._ledger = ledger
         self._on_higher_floor = on_higher_floor
@@ -99,14 +99,14 @@ class Comparing:
             for partition, leaves in (await self._lasting_leaves(asking, some, looks_max)).items():
                 if asking.is_vain or len(found.differences) >= KEYS_PER_BATCH:
                     break
-                floor = max(floors.get(partition, NONE), self._parts.marks.floors.get(partition, NONE))
+                floor = max(floors.get(partition, NONE), self._parts.watermarks.floors.get(partition, NONE))
                 if await self._look_into(asking, leaves, floor, found.differences):
                     found.left_out.discard(partition)
         return found
 
     async def _compare_roots(self, asking: Asking, partitions: Sequence[int]) -> RootsCompared | None:
         parts = self._parts
-        floors: Mapping[int, int] = parts.marks.floors
+        floors: Mapping[int, int] = parts.watermarks.floors
         differed = self._ledger.differing.get(asking.slot)
         request = CompareRoots(
             parts.slot,
@@ -192,7 +192,7 @@ class Comparing:
         except ValueError as error:
             reason = str(error)
         if reason is not None:
-            respond(token, Unfit(reason))
+            respond(token, Unhealthy(reason))
         elif isinstance(request, CompareEntries):
             self._parts.tasks.spawn(self._compare_entries(request, respond, token), "compare entries")
         else:
@@ -216,15 +216,15 @@ class Comparing:
             partitions = [first // LEAVES]
             if not 1 <= request.count <= RUN_LEAVES or last // LEAVES != partitions[0]:
                 raise ValueError(f"1 to {RUN_LEAVES} leaves of one partition are compared at a time")
-        return next(filter(None, map(parts.why_no_replica, partitions)), None) or parts.fitness.why_no_reads()
+        return next(filter(None, map(parts.no_replica_reason, partitions)), None) or parts.health.why_no_reads()
 
-    def _roots(self, request: CompareRoots) -> Reply:
+    def _roots(self, request: CompareRoots) -> PeerReply:
         now_s = self._parts.context.clock.monotonic_s()
         self._ledger.asked_s[request.slot] = now_s
         if request.differed is not None:
             self._ledger.compared(request.slot, set(request.differed), now_s)
         trees = self._parts.trees
-        floors = self._parts.marks.floors
+        floors = self._parts.watermarks.floors
         told = dict(request.floors)
         asked = [partition for partition, _ in request.roots]
         for partition in asked:
@@ -238,7 +238,7 @@ class Comparing:
         ]
         return RootsCompared(differing, higher)
 
-    def _leaves(self, request: CompareLeaves) -> Reply:
+    def _leaves(self, request: CompareLeaves) -> PeerReply:
         mine = self._parts.trees.leaf_sums(request.partition)
         theirs = unpack(request.sums)
         first = request.partition * LEAVES
@@ -249,7 +249,7 @@ class Comparing:
             own = await self._rows_of(request.first, request.count)
         except StorageError as error:
             log.error("rows can't be compared", first_leaf=request.first, error=str(error))
-            respond(token, Unfit(str(error)))
+            respond(token, Unhealthy(str(error)))
             return
         named = unpack(request.digests)
         missing = pack(number for number in named if number not in own)

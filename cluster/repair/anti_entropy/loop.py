@@ -13,8 +13,8 @@ from contextlib import AsyncExitStack
 
 import structlog
 
-from kvstore.cluster.coordination.services import Parts
-from kvstore.cluster.protocol.messages import Respond, Unfit
+from kvstore.cluster.coordination.services import NodeServices
+from kvstore.cluster.protocol.messages import Respond, Unhealthy
 from kvstore.cluster.protocol.repair_messages import PartitionRepaired, RepairPartition
 from kvstore.cluster.repair.anti_entropy.comparison import Comparing, Found, OnHigherFloor
 from kvstore.cluster.repair.anti_entropy.peer_session import Asking, Compare
@@ -39,7 +39,7 @@ log = structlog.get_logger()
 class AntiEntropy:
     """One node's."""
 
-    def __init__(self, parts: Parts, interval_s: float, on_higher_floor: OnHigherFloor) -> None:
+    def __init__(self, parts: NodeServices, interval_s: float, on_higher_floor: OnHigherFloor) -> None:
         """on_higher_floor(partition, floor) is told when another replica's floor is above this node's."""
         self._parts = parts
         self._interval_s = interval_s
@@ -74,7 +74,7 @@ class AntiEntropy:
                     safely(self._take_turn, member.slot)
 
     def _take_turn(self, slot: int) -> None:
-        if slot in self._under_way or self._parts.fitness.bars or not self._parts.context.roster.is_readable(slot):
+        if slot in self._under_way or self._parts.health.bars or not self._parts.context.peer_health.is_readable(slot):
             return
         if slot < self._parts.slot and not self._is_silent(slot):
             return
@@ -134,9 +134,9 @@ class AntiEntropy:
     # -- when asked --------------------------------------------------------------------------------------------
 
     async def _repair(self, request: RepairPartition, respond: Respond, token: int) -> None:
-        reason = self._parts.why_no_replica(request.partition) or self._parts.fitness.why_no_reads()
+        reason = self._parts.no_replica_reason(request.partition) or self._parts.health.why_no_reads()
         if reason is not None:
-            respond(token, Unfit(reason))
+            respond(token, Unhealthy(reason))
             return
         repair = _Repair(self._parts, self.comparing, self._mending, request.partition)
         try:
@@ -154,13 +154,15 @@ class AntiEntropy:
 class _Repair:
     """One partition, brought together on all its replicas."""
 
-    def __init__(self, parts: Parts, comparing: Comparing, mending: Mending, partition: int) -> None:
+    def __init__(self, parts: NodeServices, comparing: Comparing, mending: Mending, partition: int) -> None:
         self._comparing = comparing
         self._mending = mending
         self._partition = partition
         self._slot = parts.slot
         self.tally = Tally()
-        self.askings = {slot: Asking(parts.context, slot, parts.slot, self.tally) for slot in parts.others(partition)}
+        self.askings = {
+            slot: Asking(parts.context, slot, parts.slot, self.tally) for slot in parts.other_replicas(partition)
+        }
         self._left: set[bytes] = set()
         self._unreachable: AbstractSet[int] = set(self.askings)
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import msgspec
 
-from kvstore.cluster.coordination.driver import Context
+from kvstore.cluster.coordination.driver import ProtocolContext
 from kvstore.cluster.link.transport import ask
-from kvstore.cluster.protocol.messages import Accept, Answer, Held, Lost, Read, Request
+from kvstore.cluster.protocol.messages import Accept, Held, NoReply, PeerResult, Read, Request
 from kvstore.cluster.protocol.repair_messages import CompareEntries, CompareLeaves, CompareRoots
 from kvstore.cluster.repair.anti_entropy.stats import Tally
 
@@ -23,7 +23,7 @@ _encode = msgspec.msgpack.Encoder().encode
 class Asking:
     """The messages of one comparison with one peer, and with this node's own replica."""
 
-    def __init__(self, context: Context, slot: int, own_slot: int, tally: Tally) -> None:
+    def __init__(self, context: ProtocolContext, slot: int, own_slot: int, tally: Tally) -> None:
         self._context = context
         self.slot = slot
         self._own_slot = own_slot
@@ -36,15 +36,17 @@ class Asking:
         """Whether the peer seems gone, or may hold other partitions by now: nothing more is to be asked of it."""
         if self._context.epoch != self._epoch:
             return True
-        return self._losses >= LOSSES_MAX or not self._context.roster.is_readable(self.slot)
+        return self._losses >= LOSSES_MAX or not self._context.peer_health.is_readable(self.slot)
 
-    async def compare(self, request: Compare) -> Answer:
+    async def compare(self, request: Compare) -> PeerResult:
         """One step of the comparison."""
         answer = await self._ask(request)
-        self.tally.comparing_bytes += len(_encode(request)) + (0 if isinstance(answer, Lost) else len(_encode(answer)))
+        self.tally.comparing_bytes += len(_encode(request)) + (
+            0 if isinstance(answer, NoReply) else len(_encode(answer))
+        )
         return answer
 
-    async def there(self, request: Read | Accept) -> Answer:
+    async def there(self, request: Read | Accept) -> PeerResult:
         """Asks the peer's replica."""
         answer = await self._ask(request)
         self.tally.record_bytes += (
@@ -52,16 +54,16 @@ class Asking:
         )
         return answer
 
-    async def here(self, request: Read | Accept) -> Answer:
+    async def here(self, request: Read | Accept) -> PeerResult:
         """Asks this node's own replica, as anybody would."""
         return await ask(self._context.transport, self._own_slot, self._context.under(self._epoch, request), ANSWER_S)
 
-    async def _ask(self, request: Request) -> Answer:
+    async def _ask(self, request: Request) -> PeerResult:
         answer = await ask(self._context.transport, self.slot, self._context.under(self._epoch, request), ANSWER_S)
-        self._losses = self._losses + 1 if isinstance(answer, Lost) else 0
+        self._losses = self._losses + 1 if isinstance(answer, NoReply) else 0
         return answer
 
 
-def _value_bytes(message: Request | Answer) -> int:
+def _value_bytes(message: Request | PeerResult) -> int:
     record = message.record if isinstance(message, Accept | Held) else None
     return len(record.value or b"") if record is not None else 0

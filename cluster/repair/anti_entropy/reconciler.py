@@ -16,7 +16,7 @@ from collections.abc import Iterable
 from enum import Enum, auto
 
 from kvstore.cluster.coordination.reading.read_repair import clear_promise
-from kvstore.cluster.coordination.services import Parts
+from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.protocol.messages import Accept, Accepted, Held, Outcome, Read, Refused, Settled
 from kvstore.cluster.repair.anti_entropy.differences import Difference, ballot_of
 from kvstore.cluster.repair.anti_entropy.peer_session import Asking
@@ -53,7 +53,7 @@ class _End(Enum):
 class Mending:
     """Brings this node's replica and a peer's together."""
 
-    def __init__(self, parts: Parts) -> None:
+    def __init__(self, parts: NodeServices) -> None:
         self._parts = parts
 
     async def mend(self, asking: Asking, differences: Iterable[Difference]) -> set[bytes]:
@@ -108,7 +108,7 @@ class _Mended:
 
     __slots__ = ("_asking", "_difference", "_parts", "end", "key", "record")
 
-    def __init__(self, parts: Parts, asking: Asking, difference: Difference) -> None:
+    def __init__(self, parts: NodeServices, asking: Asking, difference: Difference) -> None:
         self._parts = parts
         self._asking = asking
         self._difference = difference
@@ -124,7 +124,7 @@ class _Mended:
         difference = self._difference
         is_newer_here = difference.is_newer_here
         needs_room = difference.here is None or not difference.here.tombstone
-        if is_newer_here and not self._parts.context.roster.is_writable(asking.slot, needs_room):
+        if is_newer_here and not self._parts.context.peer_health.is_writable(asking.slot, needs_room):
             self.end = _End.LEFT
             return
         is_value_here = is_newer_here or difference.is_of_fences

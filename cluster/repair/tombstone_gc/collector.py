@@ -12,10 +12,10 @@ from functools import partial
 
 import structlog
 
-from kvstore.cluster.coordination.services import Parts
+from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.link.transport import ask
 from kvstore.cluster.monitors.disk import Reclaiming
-from kvstore.cluster.protocol.messages import Answer, Reply, Request, Respond, Unfit
+from kvstore.cluster.protocol.messages import PeerReply, PeerResult, Request, Respond, Unhealthy
 from kvstore.cluster.protocol.repair_messages import Confirm, Gate, Gated, Purge, Purged
 from kvstore.cluster.repair.anti_entropy.comparison import Comparing
 from kvstore.cluster.repair.anti_entropy.peer_session import Asking
@@ -47,7 +47,9 @@ class _HeldBack(Exception):
 class Floors:
     """One node's part in deleting for good."""
 
-    def __init__(self, parts: Parts, comparing: Comparing, purge_after_s: float, clock_offset_max_s: float) -> None:
+    def __init__(
+        self, parts: NodeServices, comparing: Comparing, purge_after_s: float, clock_offset_max_s: float
+    ) -> None:
         """Raises ValueError when deletions would be purged sooner than is sensible."""
         shortest_s = shortest_purge_after_s(clock_offset_max_s)
         if purge_after_s < shortest_s:
@@ -77,7 +79,7 @@ class Floors:
         asks_others = self._passes % ASK_OTHERS_EVERY == 0
         purged = 0
         for partition, slots in enumerate(parts.topology().replica_slots):
-            leader = next(iter(parts.context.roster.writable(slots, needs_room=False)), None)
+            leader = next(iter(parts.context.peer_health.writable(slots, needs_room=False)), None)
             if leader != parts.slot:
                 self.held_back_by.pop(partition, None)
                 continue
@@ -94,7 +96,7 @@ class Floors:
 
     def age_s(self, partition: int) -> float | None:
         """How long ago lies what the floor of a partition covers; None where nothing was purged yet."""
-        floor = self._parts.marks.floors.get(partition)
+        floor = self._parts.watermarks.floors.get(partition)
         return None if floor is None else max(self._parts.context.ballots.now_ms() - unix_ms_of(floor), 0) / 1000
 
     def highest_before_start(self) -> int:
@@ -117,7 +119,7 @@ class Floors:
         """
         parts = self._parts
         floor = self._floor()
-        if floor is None or floor <= parts.marks.floors.get(partition, 0):
+        if floor is None or floor <= parts.watermarks.floors.get(partition, 0):
             return 0
         places = parts.trees.places_of(partition)
         if not asks_others and not await parts.engine.purgeable(*places, floor, unix_ms_of(floor)):
@@ -138,7 +140,7 @@ class Floors:
         return await self._purge(slots, Purge(partition, floor))
 
     def _refuse_without(self, members: Iterable[int]) -> None:
-        is_fit = partial(self._parts.context.roster.is_writable, needs_room=False)
+        is_fit = partial(self._parts.context.peer_health.is_writable, needs_room=False)
         away = [self._name(slot) for slot in members if not is_fit(slot)]
         if away:
             raise _HeldBack(f"{', '.join(away)} can't be asked: away, or unfit")
@@ -177,7 +179,7 @@ class Floors:
                 rows = answer.rows
         return rows
 
-    async def _ask(self, slots: Iterable[int], request: Request, timeout_s: float) -> dict[int, Answer]:
+    async def _ask(self, slots: Iterable[int], request: Request, timeout_s: float) -> dict[int, PeerResult]:
         """Sends one request to all of them at once; what has not come in time is lost."""
         asked = list(slots)
         transport = self._parts.context.transport
@@ -188,9 +190,9 @@ class Floors:
         return self._parts.topology().name_of(slot)
 
 
-def _words(answer: Answer) -> str:
+def _words(answer: PeerResult) -> str:
     """What an answer that was not hoped for says."""
-    return f"can't take part: {answer.reason}" if isinstance(answer, Unfit) else "did not answer"
+    return f"can't take part: {answer.reason}" if isinstance(answer, Unhealthy) else "did not answer"
 
 
 class FloorMember:
@@ -200,7 +202,7 @@ class FloorMember:
     gone after a power cut.
     """
 
-    def __init__(self, parts: Parts, oldest: Oldest) -> None:
+    def __init__(self, parts: NodeServices, oldest: Oldest) -> None:
         self._parts = parts
         self._oldest = oldest
         self._gates = parts.replica.gates
@@ -213,14 +215,14 @@ class FloorMember:
         """Answers one step; respond(token, reply) follows."""
         reason = self._why_not(request)
         if reason is not None:
-            respond(token, Unfit(reason))
+            respond(token, Unhealthy(reason))
         elif isinstance(request, Gate):
             self._gate(request, respond, token)
         elif isinstance(request, Confirm):
             commits = self._parts.commits  # what is being kept aside is noted once it is on disk
             commits.when(commits.ticket, lambda: respond(token, self._confirm(request)))
         elif not self._may_purge(request.partition, request.floor):
-            respond(token, Unfit("it can't say any more that it holds what it was compared with"))
+            respond(token, Unhealthy("it can't say any more that it holds what it was compared with"))
         else:
             self._parts.tasks.spawn(self._purge(request, respond, token), "purge")
 
@@ -230,7 +232,7 @@ class FloorMember:
         If what is held here is what was compared, it is purged as if it had been asked for. Else only the floor rises,
         and says no more than that what is absent here is absent for good: tombstones wait for the next floor.
         """
-        if floor <= self._parts.marks.floors.get(partition, NONE) or partition in self._purging:
+        if floor <= self._parts.watermarks.floors.get(partition, NONE) or partition in self._purging:
             return
         if self._parts.slot not in self._parts.topology().homes[partition]:
             return  # the floor of a partition that moves here comes after its keys
@@ -252,7 +254,7 @@ class FloorMember:
             return "the floor lies ahead of this node's clock"
         if parts.topology().move is not None and not isinstance(request, Purge):
             return CHANGING
-        return parts.fitness.why_no_writes(needs_room=False)
+        return parts.health.why_no_writes(needs_room=False)
 
     # -- the gate ----------------------------------------------------------------------------------------------------
 
@@ -272,7 +274,7 @@ class FloorMember:
         floor = gate.floor
         reason = self._why_not_clear(partition, floor)
         purgeable = 0
-        if reason is None and self._parts.holds(partition):
+        if reason is None and self._parts.holds_partition(partition):
             try:
                 places = self._parts.trees.places_of(partition)
                 purgeable = len(await self._parts.engine.purgeable(*places, floor, unix_ms_of(floor)))
@@ -280,13 +282,13 @@ class FloorMember:
                 reason = str(error)
         respond(token, Gated(reason is None, reason or "", purgeable))
 
-    def _confirm(self, confirm: Confirm) -> Reply:
+    def _confirm(self, confirm: Confirm) -> PeerReply:
         partition = confirm.partition
         floor = confirm.floor
         reason = self._why_not_clear(partition, floor)
         if reason is not None:
             return Gated(False, reason)
-        if self._parts.holds(partition):
+        if self._parts.holds_partition(partition):
             self._gates.seal(partition, floor)
         else:
             self._gates.take_down(partition)
@@ -304,12 +306,12 @@ class FloorMember:
                 return f"{what} is as old as the floor"
         if any(parts.trees.partition_of(key) == partition for key in parts.replica.states.damaged):
             return "a record is damaged"
-        return "it is recovering the partition" if partition in parts.fitness.recovering else None
+        return "it is recovering the partition" if partition in parts.health.recovering else None
 
     # -- the purge ---------------------------------------------------------------------------------------------------
 
     def _may_purge(self, partition: int, floor: int) -> bool:
-        is_known = self._gates.may_purge(partition, floor) and partition not in self._parts.fitness.recovering
+        is_known = self._gates.may_purge(partition, floor) and partition not in self._parts.health.recovering
         return is_known and partition not in self._purging
 
     async def _purge(self, purge: Purge, respond: Respond, token: int) -> None:
@@ -320,7 +322,7 @@ class FloorMember:
             rows, _ = await self._parts.replica.partitions.purge(partition, floor, unix_ms_of(floor))
         except StorageError as error:
             log.error("a partition can't be purged", partition=partition, error=str(error))
-            respond(token, Unfit(str(error)))
+            respond(token, Unhealthy(str(error)))
             return
         finally:
             self._purging.discard(partition)
@@ -331,5 +333,5 @@ class FloorMember:
         respond(token, Purged(rows))
 
 
-def _ignore(token: int, reply: Reply) -> None:
+def _ignore(token: int, reply: PeerReply) -> None:
     """Nobody asked."""

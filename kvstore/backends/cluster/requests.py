@@ -19,7 +19,7 @@ from kvstore.api.limits import DEFAULT_CONTENT_TYPE
 from kvstore.api.paths import value_members
 from kvstore.backends.arguments import bytes_of
 from kvstore.backends.cluster.nodes import Request
-from kvstore.backends.store import Terms
+from kvstore.backends.store import CallOptions
 from kvstore.errors import ConditionFailed
 from kvstore.values import Append, Compare, Delete, Fence, Get, GetSet, Incr, Put, Step, Touch
 
@@ -42,7 +42,7 @@ _ROUTES = {
 }
 
 
-def query_of(terms: Terms, **more: str | int | None) -> dict[str, str]:
+def query_of(terms: CallOptions, **more: str | int | None) -> dict[str, str]:
     """The parameters that were chosen."""
     has_versions = terms.at_least is not None or terms.newer_than is not None
     if not (more or has_versions) and terms.r is None and terms.w is None:
@@ -52,7 +52,7 @@ def query_of(terms: Terms, **more: str | int | None) -> dict[str, str]:
     return {name: str(value) for name, value in told.items() if value is not None}
 
 
-def request_of(step: Step, terms: Terms, *, may_repeat: bool = False) -> Request:
+def request_of(step: Step, terms: CallOptions, *, may_repeat: bool = False) -> Request:
     """What reads or writes one key."""
     method, before = _ROUTES[type(step)]
     path = before + (step.key if _NEEDS_NO_QUOTING(step.key) else quote(step.key, safe="/"))
@@ -73,7 +73,7 @@ def request_of(step: Step, terms: Terms, *, may_repeat: bool = False) -> Request
     )
 
 
-def transaction_of(compare: Sequence[Compare], steps: Sequence[Step], terms: Terms) -> Request:
+def transaction_of(compare: Sequence[Compare], steps: Sequence[Step], terms: CallOptions) -> Request:
     """Build the request for a transaction. One that only reads may be repeated. Raises TooLarge."""
     from kvstore.api.size_limits import check_sent  # noqa: PLC0415 - it loads parts of the node, which `kvstore get` avoids
 
@@ -86,7 +86,7 @@ def transaction_of(compare: Sequence[Compare], steps: Sequence[Step], terms: Ter
     return Request("POST", paths.TXN, query_of(terms), JSON, body, only_reads, lowest_key=lowest_key)
 
 
-def keyed(request: Request, terms: Terms, *, by_itself: bool = True) -> Request:
+def keyed(request: Request, terms: CallOptions, *, by_itself: bool = True) -> Request:
     """The write with the caller's idempotency key. by_itself: else with a random one, if it may be strong."""
     if terms.idempotency_key is not None:
         return replace(request, idempotency_key=terms.idempotency_key)

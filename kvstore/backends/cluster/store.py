@@ -27,7 +27,7 @@ from kvstore.backends.cluster.requests import JSON, batch_body, keyed, query_of,
 from kvstore.backends.cluster.responses import Reader, Result, error_of_fields
 from kvstore.backends.credentials import NOBODY, Credentials
 from kvstore.backends.events import News
-from kvstore.backends.store import CALLER, TIMEOUT_S, Part, Results, Terms
+from kvstore.backends.store import CALLER, TIMEOUT_S, CallOptions, Part, Results
 from kvstore.errors import BadRequest, KvstoreError, OutcomeUnknown, ReadFailed, VersionMismatch
 
 LOCKS_PAGE = "1000"
@@ -92,28 +92,28 @@ class HttpStore:
 
     # -- keys and values -------------------------------------------------------------------------------------------
 
-    async def read(self, what: values.Get, terms: Terms) -> values.Value | None:
+    async def read(self, what: values.Get, terms: CallOptions) -> values.Value | None:
         """The value; None where there is none."""
         return await _found(
             self._about([what.key], request_of(what, terms), terms, partial(responses.value_of, what.key))
         )
 
-    async def exists(self, key: str, terms: Terms) -> bool:
+    async def exists(self, key: str, terms: CallOptions) -> bool:
         """By a GET that leaves the value out: the refusal of a HEAD would not say why."""
         request = replace(request_of(values.Get(key), terms), headers={"If-None-Match": "*"})
         return bool(await _found(self._about([key], request, terms, lambda answer: answer.headers["KV-Receipt"])))
 
-    async def write(self, what: values.Put | values.Delete, terms: Terms) -> values.Written:
+    async def write(self, what: values.Put | values.Delete, terms: CallOptions) -> values.Written:
         """Puts or deletes."""
         return await self._changed(what, terms, responses.written_of)
 
-    async def edit(self, what: values.Edit, terms: Terms) -> Any:
+    async def edit(self, what: values.Edit, terms: CallOptions) -> Any:
         """One that depends on the value."""
         return await self._changed(
             what, terms, lambda answer: responses.edited(what, answer.json(), responses.receipt_of(answer.headers))
         )
 
-    async def _changed(self, what: values.Step, terms: Terms, reader: Reader[Result]) -> Result:
+    async def _changed(self, what: values.Step, terms: CallOptions, reader: Reader[Result]) -> Result:
         request = keyed(request_of(what, terms, may_repeat=self._may_repeat), terms, by_itself=self._idempotent)
         if "If-Match" not in request.headers:
             return await self._about([what.key], request, terms, reader)
@@ -126,7 +126,9 @@ class HttpStore:
             self._turns[caller] = what.key, error.fields.get("turn", 0)
             raise
 
-    async def txn(self, compare: Sequence[values.Compare], steps: Sequence[values.Step], terms: Terms) -> list[Any]:
+    async def txn(
+        self, compare: Sequence[values.Compare], steps: Sequence[values.Step], terms: CallOptions
+    ) -> list[Any]:
         """All or nothing."""
         request = transaction_of(compare, steps, terms)
         only_reads = request.may_repeat
@@ -139,19 +141,21 @@ class HttpStore:
                 raise ReadFailed("No node gave an answer to the transaction. Reading again is safe.") from error
             raise
 
-    async def count_part(self, prefix: str, after: str | None, terms: Terms) -> Part:
+    async def count_part(self, prefix: str, after: str | None, terms: CallOptions) -> Part:
         """Counts a page."""
         request = Request("GET", COUNT, query_of(terms, prefix=prefix or None, after=after, limit=LIST_LIMIT_MAX))
         return await self._answered(request, terms.timeout_s, partial(responses.part_of, "count"))
 
-    async def delete_part(self, prefix: str, after: str | None, terms: Terms) -> Part:
+    async def delete_part(self, prefix: str, after: str | None, terms: CallOptions) -> Part:
         """Deletes a page. Only under a key is it sent again: a lost try could delete what is written after the call."""
         query = query_of(
             terms, prefix=prefix or None, all=None if prefix else "true", after=after, limit=LIST_LIMIT_MAX
         )
         return await self._noted(Request("DELETE", LISTING, query), terms, partial(responses.part_of, "deleted"))
 
-    async def page(self, prefix: str, after: str | None, limit: int, terms: Terms, *, with_values: bool) -> values.Page:
+    async def page(
+        self, prefix: str, after: str | None, limit: int, terms: CallOptions, *, with_values: bool
+    ) -> values.Page:
         """A part of the keys with this prefix."""
         query = query_of(terms, prefix=prefix or None, values="true" if with_values else None, after=after, limit=limit)
         return await self._answered(Request("GET", LISTING, query), terms.timeout_s, responses.page_of)
@@ -162,7 +166,7 @@ class HttpStore:
 
         return watch.changes(self._nodes, prefix, after, with_values, self.timeout_s)
 
-    async def batch(self, operations: Sequence[values.Operation], terms: Terms) -> Results:
+    async def batch(self, operations: Sequence[values.Operation], terms: CallOptions) -> Results:
         """One result for each, in order."""
         reads = [isinstance(operation, values.Get) for operation in operations]
         body = batch_body(operations)
@@ -170,7 +174,9 @@ class HttpStore:
         # No random key where it reads: up to 16 MiB of values would be kept with its answer.
         return await self._noted(request, terms, partial(_results_of, operations), by_itself=not any(reads))
 
-    async def _noted(self, request: Request, terms: Terms, reader: Reader[Result], by_itself: bool = True) -> Result:
+    async def _noted(
+        self, request: Request, terms: CallOptions, reader: Reader[Result], by_itself: bool = True
+    ) -> Result:
         """Of what is not atomic. A node that does not vouch for the caller's key may still heed it: it gets it once."""
         ask = partial(self._answered, timeout_s=terms.timeout_s, reader=reader, is_read=request.may_repeat)
         try:
@@ -211,7 +217,7 @@ class HttpStore:
         found: list[values.LockInfo] = []
         after: str | None = None
         while True:
-            query = query_of(Terms(), prefix=prefix or None, after=after, limit=LOCKS_PAGE)
+            query = query_of(CallOptions(), prefix=prefix or None, after=after, limit=LOCKS_PAGE)
             infos, after = await self._answered(Request("GET", HELD_LOCKS, query), timeout_s, responses.lock_infos_of)
             found += infos
             if after is None:
@@ -236,7 +242,7 @@ class HttpStore:
         answer = await self._nodes.ask(request, self.timeout_s if timeout_s is None else timeout_s)
         return responses.read(answer, reader, is_read=is_read or request.is_read)
 
-    async def _about(self, keys: Sequence[str], request: Request, terms: Terms, reader: Reader[Result]) -> Result:
+    async def _about(self, keys: Sequence[str], request: Request, terms: CallOptions, reader: Reader[Result]) -> Result:
         """The same of what may belong to a session."""
         if (session := terms.session) is None:
             return await self._answered(request, terms.timeout_s, reader)

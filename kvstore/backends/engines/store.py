@@ -32,7 +32,7 @@ from kvstore.backends.engines.reads import Listing, wall_ms
 from kvstore.backends.engines.transactions import Transaction, at_revision, is_blind, may_change
 from kvstore.backends.events import News
 from kvstore.backends.local_ops import Planned
-from kvstore.backends.store import Part, Results, Terms
+from kvstore.backends.store import CallOptions, Part, Results
 from kvstore.backends.version_filter import Wanted, note_in_session
 from kvstore.cluster.model import operations as edits
 from kvstore.cluster.model.consistency import Level
@@ -82,17 +82,17 @@ class EngineStore:
 
     # -- keys and values -------------------------------------------------------------------------------------------
 
-    async def read(self, what: values.Get, terms: Terms) -> values.Value | None:
+    async def read(self, what: values.Get, terms: CallOptions) -> values.Value | None:
         """The value; None where there is none."""
         wanted = Wanted(what.key, terms, REVISION_MAX)
         (found,) = await self._carried_out([local_ops.alone(what, self._level(terms))], terms)
         return await wanted.of(found, lambda: self._revision(terms))
 
-    async def exists(self, key: str, terms: Terms) -> bool:
+    async def exists(self, key: str, terms: CallOptions) -> bool:
         """Whether it has a value."""
         return await self.read(values.Get(key), terms) is not None
 
-    async def write(self, what: values.Put | values.Delete, terms: Terms) -> values.Written:
+    async def write(self, what: values.Put | values.Delete, terms: CallOptions) -> values.Written:
         """Puts or deletes."""
         written: values.Written
         if isinstance(what, values.Put) and what.keep_ttl:
@@ -101,16 +101,18 @@ class EngineStore:
             (written,) = await self._carried_out([local_ops.alone(what, self._level(terms))], terms)
         return written
 
-    async def edit(self, what: values.Edit, terms: Terms) -> Any:
+    async def edit(self, what: values.Edit, terms: CallOptions) -> Any:
         """A transaction of one step."""
         return (await self.txn([], [what], terms))[0]
 
-    async def txn(self, compare: Sequence[values.Compare], steps: Sequence[values.Step], terms: Terms) -> list[Any]:
+    async def txn(
+        self, compare: Sequence[values.Compare], steps: Sequence[values.Step], terms: CallOptions
+    ) -> list[Any]:
         """All or nothing."""
         validation.require_strong("change that depends on the value", self._level(terms), "written")
         return await self._carried_out(local_ops.plan(compare, steps), terms)
 
-    async def batch(self, operations: Sequence[values.Operation], terms: Terms) -> Results:
+    async def batch(self, operations: Sequence[values.Operation], terms: CallOptions) -> Results:
         """One result for each, in order."""
         level = self._level(terms)
         key = terms.idempotency_key
@@ -142,14 +144,16 @@ class EngineStore:
             return steps
         return [refusal or local_ops.alone(one, Level.STRONG) for one, refusal in zip_longest(operations, first[1:])]
 
-    async def page(self, prefix: str, after: str | None, limit: int, terms: Terms, *, with_values: bool) -> values.Page:
+    async def page(
+        self, prefix: str, after: str | None, limit: int, terms: CallOptions, *, with_values: bool
+    ) -> values.Page:
         """A part of the keys with this prefix."""
         listing = Listing(
             self._call(terms.timeout_s, is_read=True), self._level(terms), *local_ops.bounds(prefix, after)
         )
         return await listing.page(validation.limit(limit), with_values)
 
-    async def count_part(self, prefix: str, after: str | None, terms: Terms) -> Part:
+    async def count_part(self, prefix: str, after: str | None, terms: CallOptions) -> Part:
         """Counts a page."""
         listing = Listing(
             self._call(terms.timeout_s, is_read=True), self._level(terms), *local_ops.bounds(prefix, after)
@@ -157,7 +161,7 @@ class EngineStore:
         keys, following = await listing.keys()
         return len(keys), following
 
-    async def delete_part(self, prefix: str, after: str | None, terms: Terms) -> Part:
+    async def delete_part(self, prefix: str, after: str | None, terms: CallOptions) -> Part:
         """Deletes a page, as a batch."""
         level = self._level(terms)
         bounds = local_ops.bounds(prefix, after)
@@ -183,7 +187,7 @@ class EngineStore:
         """Whichever program makes them."""
         return watch.changes(self._call(None, is_read=True), local_ops.bounds(prefix, None)[0], after, with_values)
 
-    async def _carried_out(self, planned: Sequence[Planned], terms: Terms) -> list[Any]:
+    async def _carried_out(self, planned: Sequence[Planned], terms: CallOptions) -> list[Any]:
         call = self._call(terms.timeout_s, is_read=not any(step.edit.writes for step in planned))
         mark = self._mark(planned, terms)
         try:
@@ -197,7 +201,9 @@ class EngineStore:
         note_in_session(terms, results)
         return results
 
-    async def _committed(self, call: Call, planned: Sequence[Planned], mark: Mark | None, terms: Terms) -> list[Any]:
+    async def _committed(
+        self, call: Call, planned: Sequence[Planned], mark: Mark | None, terms: CallOptions
+    ) -> list[Any]:
         for step in planned:
             await self._checked(call, step)
         # A strong read can't fall behind, unless the engine was restored: see Wanted.
@@ -206,7 +212,7 @@ class EngineStore:
         async with self._turn(call, {key for key, edit, _ in planned if edit.writes and not is_blind(edit)}):
             return await transaction.results()
 
-    async def _revision(self, terms: Terms) -> int:
+    async def _revision(self, terms: CallOptions) -> int:
         call = self._call(terms.timeout_s, is_read=True)
         return (await call.ask(call.engine.read, [layout.DELETED])).revision
 
@@ -216,7 +222,7 @@ class EngineStore:
             await self._leases.check(call, step.edit.ttl_ms)
         return step
 
-    def _mark(self, planned: Sequence[Planned], terms: Terms) -> Mark | None:
+    def _mark(self, planned: Sequence[Planned], terms: CallOptions) -> Mark | None:
         if terms.idempotency_key is not None:
             return Mark(terms.idempotency_key, _fingerprints_of(planned))
         if not self._idempotent or not any(may_change(step.edit) for step in planned):
@@ -324,7 +330,7 @@ class EngineStore:
         timeout_s = self.timeout_s if timeout_s is None else timeout_s
         return Call(self._engine, self._address.name, timeout_s, self._is_patient, is_read, self._layout_version)
 
-    def _level(self, terms: Terms) -> Level:
+    def _level(self, terms: CallOptions) -> Level:
         """Strong unless another is named. Raises BadRequest."""
         for count, said in (("r", terms.r), ("w", terms.w)):
             if said is not None:

@@ -19,7 +19,7 @@ from kvstore.api import limits, validation
 from kvstore.api.error_mapping import expires_in_s, refusal_of
 from kvstore.backends import local_ops
 from kvstore.backends.arguments import bytes_of
-from kvstore.backends.store import Results, Terms
+from kvstore.backends.store import CallOptions, Results
 from kvstore.cluster.model.changes import OLDEST, Put, Settle
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.locks.state import LockState, decode, lock_key
@@ -44,7 +44,7 @@ Step = WriteRequest | ReadRequest | KvstoreError
 # -- what is asked -----------------------------------------------------------------------------------------------------
 
 
-def level_of(terms: Terms) -> Level:
+def level_of(terms: CallOptions) -> Level:
     """The level; strong unless another is named. Raises BadRequest, too where one replica can't be what is asked."""
     level = Level.STRONG if terms.consistency is None else validation.level(terms.consistency)
     if terms.r is not None:

@@ -26,7 +26,7 @@ from kvstore.backends.file import entries, idempotency, watch
 from kvstore.backends.file.entries import Expired, storage_error
 from kvstore.backends.file.register import FileRegister, LeaseTimes, LockRegister, Wait, era_of_host
 from kvstore.backends.file.transaction_runner import Attempts
-from kvstore.backends.store import TIMEOUT_S, Part, Results, Terms
+from kvstore.backends.store import TIMEOUT_S, CallOptions, Part, Results
 from kvstore.backends.version_filter import Wanted, note_in_session
 from kvstore.cluster.model.locks import state as lock_state
 from kvstore.cluster.model.locks.lock import Lock
@@ -98,7 +98,7 @@ class FileStore:
 
     # -- keys and values -------------------------------------------------------------------------------------------
 
-    async def read(self, what: values.Get, terms: Terms) -> values.Value | None:
+    async def read(self, what: values.Get, terms: CallOptions) -> values.Value | None:
         """The value; None where there is none."""
         wanted = Wanted(what.key, terms)
         self._reads += 1
@@ -113,7 +113,7 @@ class FileStore:
             found = result
         return await wanted.of(found, partial(self._read, Reading.last_version, terms.timeout_s))
 
-    def read_direct(self, key: str, terms: Terms, may_queue: bool = True) -> values.Value | UnsetType | None:
+    def read_direct(self, key: str, terms: CallOptions, may_queue: bool = True) -> values.Value | UnsetType | None:
         """See DirectReads. may_queue: whether to wait for the direct read of another thread."""
         try:
             level, encoded = entries.level_of(terms), validation.key(key.encode())
@@ -125,11 +125,11 @@ class FileStore:
             return UNSET  # it has to be deleted on disk before it is reported as absent
         return entries.value_of(encoded, record, level, now_ms)
 
-    async def exists(self, key: str, terms: Terms) -> bool:
+    async def exists(self, key: str, terms: CallOptions) -> bool:
         """Whether it has a value."""
         return await self.read(values.Get(key), terms) is not None
 
-    async def write(self, what: values.Put | values.Delete, terms: Terms) -> values.Written:
+    async def write(self, what: values.Put | values.Delete, terms: CallOptions) -> values.Written:
         """Puts or deletes."""
         if isinstance(what, values.Put) and what.keep_ttl:
             (written,) = await self.txn([], [what], terms)
@@ -141,11 +141,13 @@ class FileStore:
         note_in_session(terms, [written])
         return written
 
-    async def edit(self, what: values.Edit, terms: Terms) -> Any:
+    async def edit(self, what: values.Edit, terms: CallOptions) -> Any:
         """A transaction of one step."""
         return (await self.txn([], [what], terms))[0]
 
-    async def txn(self, compare: Sequence[values.Compare], steps: Sequence[values.Step], terms: Terms) -> list[Any]:
+    async def txn(
+        self, compare: Sequence[values.Compare], steps: Sequence[values.Step], terms: CallOptions
+    ) -> list[Any]:
         """All or nothing."""
         validation.require_strong("change that depends on the value", entries.level_of(terms), "written")
         planned = local_ops.plan(compare, steps)
@@ -160,12 +162,12 @@ class FileStore:
         note_in_session(terms, results)
         return results
 
-    async def count_part(self, prefix: str, after: str | None, terms: Terms) -> Part:
+    async def count_part(self, prefix: str, after: str | None, terms: CallOptions) -> Part:
         """Counts a page."""
         page = await self.page(prefix, after, LIST_LIMIT_MAX, terms, with_values=False)
         return len(page.entries), page.next
 
-    async def delete_part(self, prefix: str, after: str | None, terms: Terms) -> Part:
+    async def delete_part(self, prefix: str, after: str | None, terms: CallOptions) -> Part:
         """Deletes a page, within one transaction."""
         entries.level_of(terms)
         bounds = local_ops.bounds(prefix, after)
@@ -176,7 +178,9 @@ class FileStore:
         deleted, following = await self._once(identify, partial(entries.delete_page, *bounds), terms)
         return deleted, following
 
-    async def page(self, prefix: str, after: str | None, limit: int, terms: Terms, *, with_values: bool) -> values.Page:
+    async def page(
+        self, prefix: str, after: str | None, limit: int, terms: CallOptions, *, with_values: bool
+    ) -> values.Page:
         """A part of the keys with this prefix."""
         entries.level_of(terms)
         first, behind = local_ops.bounds(prefix, after)
@@ -191,19 +195,21 @@ class FileStore:
         first = validation.text("prefix", prefix.encode(), KEY_BYTES_MAX, bytes_min=0)
         return watch.changes(partial(self._settled, timeout_s=None), self._clock, first, after, with_values)
 
-    async def batch(self, operations: Sequence[values.Operation], terms: Terms) -> Results:
+    async def batch(self, operations: Sequence[values.Operation], terms: CallOptions) -> Results:
         """One result for each, in order, within one transaction."""
         steps = entries.steps_of(operations, entries.level_of(terms))
         return await self._run_steps(steps, partial(fingerprints.of_batch, operations), terms)
 
-    async def _carried_out(self, operation: values.Operation, terms: Terms) -> Results:
+    async def _carried_out(self, operation: values.Operation, terms: CallOptions) -> Results:
         level = entries.level_of(terms)
         step = entries.step_of(operation, level)
         return await self._run_steps(
             [step], lambda: fingerprints.of_edits([local_ops.alone(operation, level)[:2]]), terms
         )
 
-    async def _run_steps(self, steps: Sequence[entries.Step], versioned: Callable[[], bytes], terms: Terms) -> Results:
+    async def _run_steps(
+        self, steps: Sequence[entries.Step], versioned: Callable[[], bytes], terms: CallOptions
+    ) -> Results:
         now_ms = self._clock.wall_ms()
         if not any(map(entries.may_change, steps)):
             return await self._settled(lambda file: entries.carry_out(file, steps, now_ms), terms.timeout_s)
@@ -215,7 +221,7 @@ class FileStore:
         )
 
     async def _once(
-        self, identify: Callable[[], Fingerprints], work: idempotency.Work, terms: Terms, *, is_read: bool = False
+        self, identify: Callable[[], Fingerprints], work: idempotency.Work, terms: CallOptions, *, is_read: bool = False
     ) -> list[Any]:
         """Writes, unless that was done under the call's idempotency key."""
         if (key := terms.idempotency_key) is None:

@@ -25,7 +25,7 @@ from kvstore.server.http.conditions import KV_FENCE, fence_of
 from kvstore.server.http.responses import Problem
 
 if TYPE_CHECKING:
-    from kvstore.server.http.dispatch import Route, Visit
+    from kvstore.server.http.dispatch import RequestContext, Route
 
 HEADERS_MET_MAX = 10_000
 BEARER, BASIC = (f'WWW-Authenticate: {scheme} realm="kvstore"\r\n' for scheme in ("Bearer", "Basic"))
@@ -102,7 +102,7 @@ class Access:
         self._open = [For.ANYBODY, *(scope for scope, setting in by_setting.items() if setting == "open")]
         self.failures = dict.fromkeys(("missing", "wrong", "expired", "unconfirmed", "forbidden"), 0)
 
-    def check(self, visit: Visit, route: Route, rest_of_path: str) -> None:
+    def check(self, visit: RequestContext, route: Route, rest_of_path: str) -> None:
         """Finds out who asks, and whether he may. Raises KvstoreError or ReadTokensFirst."""
         # Requests for other routes can have the same headers and the same kind, but need other rights.
         is_key_route = visit.head.raw_path.startswith(KEYS)
@@ -137,7 +137,7 @@ class Access:
             min(keyring.until_ms, caller.expires_ms or keyring.until_ms),
         )
 
-    def _check(self, visit: Visit, route: Route, right: Right, rest_of_path: str) -> None:
+    def _check(self, visit: RequestContext, route: Route, right: Right, rest_of_path: str) -> None:
         caller = visit.caller
         scope = route.needs.scope
         if route.name_of is not None and scope is For.NAME:
@@ -181,7 +181,7 @@ class Access:
         )
         return Problem("forbidden", detail, headers=INSUFFICIENT_SCOPE, needs=str(grant))
 
-    def identify(self, visit: Visit) -> Caller:
+    def identify(self, visit: RequestContext) -> Caller:
         """Whose token the request bears, if that is valid now. Raises Problem or ReadTokensFirst."""
         header = visit.head.headers.get(hdrs.AUTHORIZATION, "")
         caller = self.keyring.met.get(header) or self._meet(visit, header)
@@ -193,7 +193,7 @@ class Access:
                 raise self._wrong(visit, "expired", f"The token {caller.name} expired at {rfc3339(caller.expires_ms)}")
         return caller
 
-    def _meet(self, visit: Visit, header: str) -> Caller:
+    def _meet(self, visit: RequestContext, header: str) -> Caller:
         if not header:
             self.failures["missing"] += visit.head.raw_path != LIVE  # to clients any answer is a sign of life
             raise Problem(
@@ -209,18 +209,18 @@ class Access:
             self.keyring.met[header] = caller
         return caller
 
-    def _unconfirmed(self, visit: Visit) -> Exception:
+    def _unconfirmed(self, visit: RequestContext) -> Exception:
         if visit.has_read_tokens is None and visit.route is None:
             return ReadTokensFirst(self.keyring.next_reading())
         self.failures["unconfirmed"] += 1
         return Problem("quorum-unavailable", f"Nothing was done: {UNCONFIRMED}. {ELSEWHERE}")
 
-    def _wrong(self, visit: Visit, reason: str, what: str) -> WrongToken:
+    def _wrong(self, visit: RequestContext, reason: str, what: str) -> WrongToken:
         self.failures[reason] += 1
         return WrongToken("unauthenticated", f"{what}, and nothing was done. {HOW}", headers=_challenge(visit))
 
 
-def _challenge(visit: Visit) -> str:
+def _challenge(visit: RequestContext) -> str:
     """Return the WWW-Authenticate lines of a 401 response.
 
     Only a request that carried a token gets an error code. Basic is not offered to a script in a page, because the

@@ -13,10 +13,10 @@ from kvstore.server.http.access import For
 from kvstore.server.http.responses import REPLAYED, Answer
 
 if TYPE_CHECKING:
-    from kvstore.server.http.dispatch import Routes, Visit
+    from kvstore.server.http.dispatch import RequestContext, Routes
 
 
-def lines_of(visit: Visit, routes: Routes, answer: Answer | None) -> list[dict[str, object]]:
+def lines_of(visit: RequestContext, routes: Routes, answer: Answer | None) -> list[dict[str, object]]:
     """One, or one for each of its deeds; none for health, metrics or a static file. answer: None if its client left."""
     path = visit.head.raw_path.partition("?")[0]
     by_method, name = routes.find(path)

@@ -122,10 +122,10 @@ class Onlooker(Protocol):
     from_s: float
     """A request that took less is of no interest to it."""
 
-    def over(self, visit: Visit, answer: Answer) -> None:
+    def over(self, visit: RequestContext, answer: Answer) -> None:
         """One has taken that long."""
 
-    async def traced(self, visit: Visit, answer: Answer) -> Answer:
+    async def traced(self, visit: RequestContext, answer: Answer) -> Answer:
         """The answer to one that asks for its story."""
 
 
@@ -138,7 +138,7 @@ Check = Callable[[CIMultiDictProxy[str]], None]
 class Route:
     """What one method of a path leads to."""
 
-    serve: Callable[[Visit], Awaitable[Answer | None]]
+    serve: Callable[[RequestContext], Awaitable[Answer | None]]
     """None: the answer follows by Visit.tell() or respond()."""
     needs: Need
     """Of who asks, where authentication is on; see access.py."""
@@ -149,9 +149,9 @@ class Route:
     """What the rest of the path names, where it names anything. Raises Problem."""
     check: Check | None = None
     """Raises Problem for headers that it can't do with."""
-    begin: Callable[[Visit, bytes], None] | None = None
+    begin: Callable[[RequestContext, bytes], None] | None = None
     """The same without a task, for the plain requests of the quick lane: given the body, it tells the visit."""
-    replay: Callable[[Visit, KvstoreError], Awaitable[Answer]] | None = None
+    replay: Callable[[RequestContext, KvstoreError], Awaitable[Answer]] | None = None
     """Returns the recorded response to a refused request with an Idempotency-Key, or raises; see replays.py."""
 
 
@@ -210,7 +210,7 @@ class Dispatcher:
         self.wanted_s = float("-inf")
         """When it last answered, while draining, somebody who did not only watch it."""
 
-    def enter(self, visit: Visit, request: Head) -> Route:
+    def enter(self, visit: RequestContext, request: Head) -> Route:
         """What every request has to pass, whichever way it came, in this order: the guard (framing, host, origin), a
         route that is there, a method that it has, the right that it needs, no unfinished restore if it is for data,
         room for one more of its kind, headers, a name and parameters that the route can do with, and time enough.
@@ -245,15 +245,15 @@ class Dispatcher:
         refused = head.parsed.get(head.method)
         if refused is not None and head.raw_path.startswith(KEYS) and self._refuse_again(refused, head, on_answer):
             return
-        self._begin(Visit(self, head, head.parsed, client, on_answer), body)
+        self._begin(RequestContext(self, head, head.parsed, client, on_answer), body)
 
     def begin_call(self, head: StraightHead, body: bytes, client: Client, on_answer: Callable[[Answer], None]) -> None:
         """Answer one call of a shared request (calls.py). Its response is always an ordinary Answer."""
-        visit = Visit(self, head, head.parsed, client, on_answer)
+        visit = RequestContext(self, head, head.parsed, client, on_answer)
         visit.is_call = True
         self._begin(visit, body)
 
-    def _begin(self, visit: Visit, body: bytes, reading: asyncio.Future[bool] | None = None) -> None:
+    def _begin(self, visit: RequestContext, body: bytes, reading: asyncio.Future[bool] | None = None) -> None:
         if reading is not None:
             visit.has_read_tokens = reading.result()
         try:
@@ -276,7 +276,7 @@ class Dispatcher:
     async def answer(self, request: web.BaseRequest, client: Client) -> Answer:
         """The answer to any request; never raises for what a client sent."""
         answered: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
-        visit = Visit(
+        visit = RequestContext(
             self, request, {}, client, lambda answer: None if answered.done() else answered.set_result(answer)
         )
         try:
@@ -293,7 +293,7 @@ class Dispatcher:
             answer.keep_alive = False
         return answer
 
-    async def _serve(self, visit: Visit, request: web.BaseRequest) -> None:
+    async def _serve(self, visit: RequestContext, request: web.BaseRequest) -> None:
         try:
             visit.head = request = in_origin_form(request, self.service.scheme)
             route = self.enter(visit, request)
@@ -313,7 +313,7 @@ class Dispatcher:
             else:
                 self._turn_away(visit, fault)
 
-    async def _replay(self, visit: Visit, request: web.BaseRequest, refusal: KvstoreError) -> None:
+    async def _replay(self, visit: RequestContext, request: web.BaseRequest, refusal: KvstoreError) -> None:
         try:
             visit.tell(await visit.replay(refusal))
         except Exception as fault:
@@ -321,7 +321,7 @@ class Dispatcher:
                 raise
             self._turn_away(visit, fault)
 
-    def _turn_away(self, visit: Visit, fault: Exception) -> None:
+    def _turn_away(self, visit: RequestContext, fault: Exception) -> None:
         if isinstance(fault, TooMuch):
             self._refuse(fault, visit)
         elif isinstance(fault, WrongToken):
@@ -329,7 +329,7 @@ class Dispatcher:
         else:
             visit.tell(visit.failed(fault))
 
-    def _slow_down(self, visit: Visit, refusal: WrongToken) -> None:
+    def _slow_down(self, visit: RequestContext, refusal: WrongToken) -> None:
         address = visit.client.address
         delay_s = self._attempts.failed(address, self.clock())
         if delay_s:
@@ -340,7 +340,7 @@ class Dispatcher:
 
     # -- where there is too much to do -------------------------------------------------------------------------------
 
-    def _refuse(self, refusal: TooMuch, visit: Visit) -> None:
+    def _refuse(self, refusal: TooMuch, visit: RequestContext) -> None:
         """What is said may be held for a moment; of a time that the request names, not much."""
         head = visit.head
         path, _, query = head.raw_path.partition("?")
@@ -359,16 +359,16 @@ class Dispatcher:
         if isinstance(head, StraightHead):
             self._remember(refusal, answer, visit, head)
 
-    def _hold(self, visit: Visit, answer: Answer, hold_s: float) -> None:
+    def _hold(self, visit: RequestContext, answer: Answer, hold_s: float) -> None:
         self._overload.holding.held += 1
         visit.has_waited = True
         asyncio.get_running_loop().call_later(hold_s, self._answer_held, visit, answer)
 
-    def _answer_held(self, visit: Visit, answer: Answer) -> None:
+    def _answer_held(self, visit: RequestContext, answer: Answer) -> None:
         self._overload.holding.held -= 1
         visit.tell(answer)
 
-    def _remember(self, refusal: TooMuch, answer: Answer, visit: Visit, head: StraightHead) -> None:
+    def _remember(self, refusal: TooMuch, answer: Answer, visit: RequestContext, head: StraightHead) -> None:
         """Of refusals there are the most when there is least time for them. Who has sent these very lines is told the
         same for a moment, while those of his kind are too many."""
         is_noted = self._log_requests or self._audit is not None
@@ -410,7 +410,7 @@ class Dispatcher:
             problem.told = receipt_of_refusal(self._view, level)
         return render(problem, method, request_id)
 
-    def over(self, visit: Visit, answer: Answer | None) -> None:
+    def over(self, visit: RequestContext, answer: Answer | None) -> None:
         """A request is over. None: its client has gone."""
         self.in_flight -= 1
         self.bodies.bytes_in_flight -= visit.body_bytes
@@ -471,7 +471,7 @@ class _Refused(NamedTuple):
     until_s: float
 
 
-class Visit:
+class RequestContext:
     """One request while it is under way, and among those of its kind: from when all of it is here, for a slow client is
     nobody's load."""
 

@@ -312,7 +312,7 @@ def age(written_ms: int, now_ms: int) -> str:
 # -- what became of a request ------------------------------------------------------------------------------------------
 # One place that says which status, and what the client may conclude.
 
-_Refusal = requests.Conflict | requests.BadFence | requests.Overloaded | requests.NoRoom | requests.Unavailable
+_Refusal = requests.Conflict | requests.BadFence | requests.Overloaded | requests.NoDiskSpace | requests.Unavailable
 Failure = _Refusal | requests.TimedOut | requests.Unknown
 Asked = requests.ReadRequest | requests.WriteRequest | requests.ListRequest
 READ_FIRST = "It may be applied, now or later: read before you repeat it."
@@ -336,7 +336,7 @@ def problem_of(
             problem = overloaded(detail, wait_s)
             problem.applied = applied
             return problem
-        case requests.NoRoom(reason=reason):
+        case requests.NoDiskSpace(reason=reason):
             return Problem("disk-full", f"Nothing was {done}: {reason}. Other nodes may have room.", outcome=applied)
         case requests.Unavailable(needed=needed, got=got, reason=reason):
             wanted = "1 replica is" if needed == 1 else f"{needed} replicas are"

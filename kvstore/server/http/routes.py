@@ -39,7 +39,7 @@ from kvstore.server.auth.rights import Right
 from kvstore.server.http.access import For, Need
 from kvstore.server.http.bodies import VOTE_BODY_BYTES_MAX, Headers, refuse_encoding, require_acceptable, require_json
 from kvstore.server.http.conditions import refuse_fence
-from kvstore.server.http.dispatch import Check, Route, Routes, Service, Visit
+from kvstore.server.http.dispatch import Check, RequestContext, Route, Routes, Service
 from kvstore.server.http.handlers import (
     atomic_operations,
     console,
@@ -229,6 +229,6 @@ def unencoded(headers: Headers) -> None:
     refuse_encoding(headers)
 
 
-async def _options(visit: Visit) -> Answer:
+async def _options(visit: RequestContext) -> Answer:
     """OPTIONS of the whole server."""
     return Answer(200, "Allow: GET, HEAD, PUT, DELETE, POST, OPTIONS\r\n", b"")

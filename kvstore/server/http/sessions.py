@@ -7,10 +7,10 @@ from msgspec.structs import replace
 
 from kvstore.api.sessions import HEADER, Versions
 from kvstore.api.validation import bad
-from kvstore.server.http.dispatch import Visit
+from kvstore.server.http.dispatch import RequestContext
 
 
-def join(visit: Visit, key: bytes | None = None) -> None:
+def join(visit: RequestContext, key: bytes | None = None) -> None:
     """Takes up the request's session, if it has one, and chooses as that demands for the key. Raises BadRequest."""
     text = visit.head.headers.get(HEADER)
     choice = visit.choice
@@ -27,7 +27,7 @@ def join(visit: Visit, key: bytes | None = None) -> None:
         visit.choice = replace(choice, at_least=max(choice.at_least, version or 0))
 
 
-def refuse(visit: Visit) -> None:
+def refuse(visit: RequestContext) -> None:
     """For many keys at once, where to ignore it would break its promise. Raises BadRequest."""
     if HEADER in visit.head.headers:
         raise bad(

@@ -28,7 +28,7 @@ from kvstore.cluster.tracing.tracer import Tracer
 from kvstore.errors import KvstoreError
 from kvstore.server.config.node_config import ConfigError, NodeConfig
 from kvstore.server.http.conditions import fence_of
-from kvstore.server.http.dispatch import Client, Visit, shown_path
+from kvstore.server.http.dispatch import Client, RequestContext, shown_path
 from kvstore.server.http.responses import PAGE, Answer
 from kvstore.server.tracing.request_trace import HEADER, Story, in_words
 
@@ -56,7 +56,7 @@ log = structlog.get_logger()
 class _Ended(NamedTuple):
     """A request that is answered, with when it reached this machine and when it was over."""
 
-    visit: Visit
+    visit: RequestContext
     status: int
     from_s: float
     to_s: float
@@ -89,7 +89,7 @@ class Stories:
                 self._stall_s, self._stall_matters_until_s = late_s, monotonic() + STALL_MATTERS_S
         self.from_s = 0.0 if self._exporter is not None else self._slow_s - self._stall_s
 
-    def over(self, visit: Visit, answer: Answer) -> None:
+    def over(self, visit: RequestContext, answer: Answer) -> None:
         """See Onlooker."""
         if visit.admission is None and not (visit.route and visit.head.raw_path.startswith((LOCKS, ELECTIONS))):
             return  # it was turned away, or is no work on data: a watch, a probe, a change of members
@@ -106,7 +106,7 @@ class Stories:
         if left_out is not None or (exported is not None and self._stories.take()):
             visit.service.tasks.spawn(self._tell(ended, exported, left_out), "find out where a request's time went")
 
-    async def traced(self, visit: Visit, answer: Answer) -> Answer:
+    async def traced(self, visit: RequestContext, answer: Answer) -> Answer:
         """See Onlooker. The story takes the place of a value, and joins the members of a receipt or a problem."""
         head = visit.head
         is_asked = head.headers[HEADER] == "true" and head.raw_path.startswith(KEYS) and head.method != "HEAD"
@@ -125,7 +125,7 @@ class Stories:
         if self._exporter is not None:
             await self._exporter.close()
 
-    def _ended(self, visit: Visit, answer: Answer) -> _Ended:
+    def _ended(self, visit: RequestContext, answer: Answer) -> _Ended:
         may_have_lain = visit.started_s < self._stall_matters_until_s
         from_s = monotonic() - _quiet_s(visit.client) if may_have_lain else inf
         return _Ended(
@@ -190,7 +190,7 @@ class _Ration:
         return left >= 1
 
 
-def _log(visit: Visit, story: Story, left_out: int) -> None:
+def _log(visit: RequestContext, story: Story, left_out: int) -> None:
     shares = [share for share in story.spent if share.ms >= SHARE_MIN * story.spent[0].ms]
     trace_id = _TRACE_ID.match(visit.head.headers.get("traceparent", ""))
     log.warning(
@@ -209,12 +209,12 @@ def _log(visit: Visit, story: Story, left_out: int) -> None:
     )
 
 
-def _key_of(visit: Visit) -> bytes | None:
+def _key_of(visit: RequestContext) -> bytes | None:
     name = getattr(visit, "name", None)
     return name if isinstance(name, bytes) else None
 
 
-def _keys_of(visit: Visit) -> Keys:
+def _keys_of(visit: RequestContext) -> Keys:
     """All that it has worked on, with the registers of its locks, its transactions and its Idempotency-Key."""
     name = getattr(visit, "name", None)
     path = visit.head.raw_path
@@ -232,7 +232,7 @@ def _keys_of(visit: Visit) -> Keys:
     return frozenset(keys) or None
 
 
-def _role(visit: Visit, spans: tuple[Span, ...]) -> Cause:
+def _role(visit: RequestContext, spans: tuple[Span, ...]) -> Cause:
     is_strong_write = _key_of(visit) and visit.level == Level.STRONG and visit.head.method not in ("GET", "HEAD")
     is_forwarded = any(span.what.startswith(FORWARD) for span in spans)
     return Cause.PRIMARY if is_strong_write and not is_forwarded else Cause.COORDINATOR

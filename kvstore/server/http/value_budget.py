@@ -29,7 +29,7 @@ from kvstore.server.http.responses import Problem, overloaded
 from kvstore.storage.record import is_intent
 
 if TYPE_CHECKING:
-    from kvstore.server.http.dispatch import Visit
+    from kvstore.server.http.dispatch import RequestContext
 
 BUDGET_BYTES = 16 << 20
 """A node needs several times this much memory for the copies in messages, transactions and commits, and it also serves
@@ -60,14 +60,14 @@ class ValueBudget:
         self._pool = BytePool(BUDGET_BYTES)
         self._assumed = BytePool(ASSUMED_BYTES)
 
-    def try_reserve(self, visit: Visit, key: bytes, sent: int = 0) -> bool:
+    def try_reserve(self, visit: RequestContext, key: bytes, sent: int = 0) -> bool:
         """Reserve for a request on one key if that needs no wait. Return whether the request may start."""
         stored = self._backend.known_size(key)
         if stored is None:
             return self._try(visit, sent, unknown_keys=1)
         return stored + sent <= SMALL_BYTES or self._try(visit, stored + sent, unknown_keys=0)
 
-    def _try(self, visit: Visit, size: int, unknown_keys: int) -> bool:
+    def _try(self, visit: RequestContext, size: int, unknown_keys: int) -> bool:
         if not unknown_keys:
             reservation = self._pool.try_reserve(size)
         elif size <= SMALL_BYTES and (unknown_keys == 1 or unknown_keys * self._value_bytes_max <= ASSUMED_BYTES):
@@ -78,20 +78,22 @@ class ValueBudget:
             visit.hold(reservation)
         return reservation is not None
 
-    async def reserve_key(self, visit: Visit, key: bytes, sent: int = 0) -> float:
+    async def reserve_key(self, visit: RequestContext, key: bytes, sent: int = 0) -> float:
         """Reserve for a request on one key. Return the seconds that are left of its timeout. Raises Problem."""
         if self.try_reserve(visit, key, sent):
             return visit.choice.timeout_s
         began_s = monotonic()
         return await self.reserve(visit, sent + (await self._sizes(visit, (key,)))[key], began_s)
 
-    async def reserve_batch(self, visit: Visit, keys: Sequence[bytes], sent: int) -> tuple[Sizes, float]:
+    async def reserve_batch(self, visit: RequestContext, keys: Sequence[bytes], sent: int) -> tuple[Sizes, float]:
         """Reserve for operations on these keys. Return the sizes of their values, and the seconds that are left."""
         began_s = monotonic()
         sizes = await self._sizes(visit, keys, quorum=self._value_bytes_max > limits.VALUE_BYTES_MAX and len(keys) > 1)
         return sizes, await self.reserve(visit, sent + sum(map(sizes.__getitem__, keys)), began_s)
 
-    async def reserve_transaction(self, visit: Visit, edits: Edits, once: Once | None) -> tuple[Failed | None, float]:
+    async def reserve_transaction(
+        self, visit: RequestContext, edits: Edits, once: Once | None
+    ) -> tuple[Failed | None, float]:
         """Reserve for a transaction. Return the edit that exceeds a size limit, if any, and the seconds left."""
         began_s = monotonic()
         sent = bytes_sent(edit for _, edit in edits)
@@ -115,7 +117,7 @@ class ValueBudget:
             return read, _left_s(visit, began_s)
         return None, await self.reserve(visit, sent + max(read, sum(sizes.values())), began_s)
 
-    async def reserve(self, visit: Visit, size: int, began_s: float | None = None) -> float:
+    async def reserve(self, visit: RequestContext, size: int, began_s: float | None = None) -> float:
         """Wait for so many bytes. Return the seconds that are left of the timeout, counted from began_s or from now.
 
         Raises Problem overloaded.
@@ -130,7 +132,7 @@ class ValueBudget:
                 raise _busy() from None
         return _left_s(visit, began_s)
 
-    async def _sizes(self, visit: Visit, keys: Iterable[bytes], *, quorum: bool = False) -> Sizes:
+    async def _sizes(self, visit: RequestContext, keys: Iterable[bytes], *, quorum: bool = False) -> Sizes:
         """Return the bytes that replicas load for each key. For `quorum`, see ValueSizes.look_up."""
         known_size = self._backend.known_size
         sizes = {}
@@ -144,7 +146,7 @@ class ValueBudget:
             sizes |= {key: found[key].size if key in found else 0 for key in unknown}
         return cast(Sizes, sizes)
 
-    async def _live_sizes(self, visit: Visit, keys: Collection[bytes], began_s: float) -> Sizes:
+    async def _live_sizes(self, visit: RequestContext, keys: Collection[bytes], began_s: float) -> Sizes:
         """Return the sizes that a refusal may rest on: a majority confirms them, and expired values do not count."""
         sizes = dict.fromkeys(keys, 0)
         service = visit.service
@@ -162,7 +164,7 @@ class ValueBudget:
                 sizes[key] = 0 if found.record is None else len(found.record.value or b"")
         return sizes
 
-    async def _look_up(self, visit: Visit, keys: Collection[bytes], *, quorum: bool) -> Entries:
+    async def _look_up(self, visit: RequestContext, keys: Collection[bytes], *, quorum: bool) -> Entries:
         return await self._backend.look_up_sizes(keys, LOOKUP_SHARE * visit.choice.timeout_s, quorum=quorum)
 
 
@@ -183,7 +185,7 @@ def release_when_sent(
     asyncio.get_running_loop().call_later(SEND_CHECK_S, check)
 
 
-def _left_s(visit: Visit, began_s: float) -> float:
+def _left_s(visit: RequestContext, began_s: float) -> float:
     timeout_s = visit.choice.timeout_s
     waited_s = monotonic() - began_s
     return timeout_s if waited_s < NO_WAIT_S else max(timeout_s - waited_s, (1 - WAIT_SHARE) * timeout_s)

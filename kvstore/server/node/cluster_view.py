@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from kvstore.cluster.link.transport import PeerTransport
-from kvstore.cluster.membership.health import WORDS, Bar
+from kvstore.cluster.membership.health import WORDS, HealthFlag
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.node import ClusterNode
 from kvstore.cluster.protocol.messages import REQUEST_LOG_PROTOCOL
@@ -68,7 +68,7 @@ class NodeView:
         now_ms = cluster.ballots.now_ms()
         if abs(now_ms - self._offer_checked_ms) > OFFER_CHECK_MS:
             protocols = [cluster.roster.protocols.get(slot, 0) for slot in self.topology.by_slot]
-            is_clock_right = not cluster.fitness.bars & Bar.BAD_CLOCK
+            is_clock_right = not cluster.fitness.bars & HealthFlag.BAD_CLOCK
             self._offers_ids = is_clock_right and min(protocols, default=0) >= REQUEST_LOG_PROTOCOL
             self._offer_checked_ms = now_ms if self._offers_ids else 0
         return now_ms if self._offers_ids else None
@@ -105,7 +105,7 @@ class NodeView:
         if slot == self.slot:
             return tuple(self._against_this_node())
         seen = cluster.wall_watch.why_refuse(slot)
-        said = cluster.roster.bars.get(slot, Bar(0)) & ~(Bar.BAD_CLOCK if seen else Bar(0))
+        said = cluster.roster.bars.get(slot, HealthFlag(0)) & ~(HealthFlag.BAD_CLOCK if seen else HealthFlag(0))
         return (*(() if seen is None else (seen,)), *(WORDS[bar] for bar in said))
 
     def _against_this_node(self) -> list[str]:

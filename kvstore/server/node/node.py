@@ -37,7 +37,7 @@ from kvstore.cluster.model.requests import (
     WriteRequest,
 )
 from kvstore.cluster.node import ClusterNode, version_of
-from kvstore.cluster.protocol.messages import Heartbeat, Request, Respond, Unfit
+from kvstore.cluster.protocol.messages import Heartbeat, Request, Respond, Unhealthy
 from kvstore.cluster.protocol.repair_messages import PartitionRepaired
 from kvstore.cluster.recovery.quarantine import condemn
 from kvstore.cluster.recovery.startup_check import RECOVERY
@@ -257,7 +257,7 @@ class Node:
         if self._membership.is_formed or isinstance(request, Heartbeat):
             self._cluster.on_request(request, age_ms, respond, token)
         else:
-            respond(token, Unfit("this node's topology is still forming"))
+            respond(token, Unhealthy("this node's topology is still forming"))
 
     def _on_knock(self, cluster: str, candidate: Member | None) -> str | None:
         reason = self.standing.why_not_of(cluster)

@@ -6,10 +6,10 @@ import asyncio
 from collections.abc import Sequence
 
 from kvstore.api.stats_report import MemberStats, Report, State
-from kvstore.cluster.coordination.driver import Context
+from kvstore.cluster.coordination.driver import ProtocolContext
 from kvstore.cluster.link.transport import ask
 from kvstore.cluster.membership.topology import Member
-from kvstore.cluster.protocol.messages import INSPECTING_PROTOCOL, Lost
+from kvstore.cluster.protocol.messages import INSPECTING_PROTOCOL, NoReply
 from kvstore.cluster.protocol.stats_messages import AskStats, Figures, Stats
 from kvstore.server.stats.slow_node import judge
 
@@ -17,20 +17,20 @@ ANSWER_S = 1.5
 """A member that takes longer is silent."""
 
 
-async def survey(node: str, members: Sequence[Member], context: Context) -> Report:
+async def survey(node: str, members: Sequence[Member], context: ProtocolContext) -> Report:
     """What this node finds within ANSWER_S."""
     answers = await asyncio.gather(*(_ask(member.slot, context) for member in members))
     found = [MemberStats(member.name, member.zone, *told) for member, told in zip(members, answers, strict=True)]
     return Report(node, found, judge(found))
 
 
-async def _ask(slot: int, context: Context) -> tuple[State, Figures | None]:
-    if (protocol := context.roster.protocols.get(slot, 0)) < INSPECTING_PROTOCOL:
+async def _ask(slot: int, context: ProtocolContext) -> tuple[State, Figures | None]:
+    if (protocol := context.peer_health.protocols.get(slot, 0)) < INSPECTING_PROTOCOL:
         return "older" if protocol and context.transport.is_alive(slot) else "down", None
     match await ask(context.transport, slot, AskStats(), ANSWER_S):
         case Stats(figures):
             return "ok", figures
-        case Lost(sent):
+        case NoReply(sent):
             return "silent" if sent else "down", None
         case _:
             return "changing", None

@@ -18,7 +18,7 @@ from typing import TypeVar
 
 from kvstore import errors
 from kvstore.api.limits import LIST_LIMIT_MAX, TTL_S_MIN
-from kvstore.backends.store import Results, Store, Terms
+from kvstore.backends.store import CallOptions, Results, Store
 from kvstore.errors import KvstoreError
 from kvstore.tools.copy.pairs import Item, Pages, Pair
 from kvstore.values import Delete, Entry, Get, Put, Value
@@ -46,13 +46,13 @@ class Side:
         self.prefix = prefix
         self.patience_s = patience_s
         self._on_trouble = on_trouble
-        self._terms = Terms("strong", timeout_s=min(TRY_S, patience_s))
+        self._terms = CallOptions("strong", timeout_s=min(TRY_S, patience_s))
         self._ttl_s_min = TTL_S_MIN
         """An engine tells its own when it refuses a shorter one."""
 
     async def glance(self) -> set[tuple[str, str]]:
         """The first keys and their versions. It has no patience: a wrong address is told soon."""
-        page = await self.store.page(self.prefix, None, GLANCE_KEYS, Terms("strong"), with_values=False)
+        page = await self.store.page(self.prefix, None, GLANCE_KEYS, CallOptions("strong"), with_values=False)
         return {(one.key, one.version) for one in page.entries}
 
     async def is_same_as(self, target: Side) -> bool:
@@ -79,7 +79,7 @@ class Side:
         """About how many keys it has: a strong count would cost as much as a pass."""
         total = 0
         after = None
-        terms = Terms("weak", timeout_s=TRY_S)
+        terms = CallOptions("weak", timeout_s=TRY_S)
         while True:
             some, after = await self._patiently(partial(self.store.count_part, self.prefix, after, terms))
             total += some

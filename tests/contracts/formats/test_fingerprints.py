@@ -14,7 +14,7 @@ from kvstore.api.idempotency.legacy import HttpRequest
 from kvstore.cluster.model.operations import Add, Append, Edit, Set, Touch
 from kvstore.cluster.model.requests import Condition, ConditionKind
 from kvstore.cluster.model.requests import Fence as KeyFence
-from kvstore.cluster.protocol.intents import Applied, Verdict
+from kvstore.cluster.protocol.intents import Applied, TxnOutcome
 from tests.contracts.formats.keyed_requests import STORES
 
 RELEASED = json.loads(Path(__file__).with_name("fingerprints.json").read_text())
@@ -46,4 +46,4 @@ def test_version_1_fingerprints_do_not_change():
 
 def test_a_verdict_with_both_fingerprints_is_read_as_it_was_written():
     written = bytes.fromhex("950180c40166920190c40176")
-    assert msgpack.decode(written, type=Verdict) == Verdict(1, {}, b"f", Applied([]), b"v")
+    assert msgpack.decode(written, type=TxnOutcome) == TxnOutcome(1, {}, b"f", Applied([]), b"v")

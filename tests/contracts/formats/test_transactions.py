@@ -23,9 +23,9 @@ from kvstore.storage.record import Record
 OLD = Record(2, 1, False, b"old", "t")
 NEW = Record(3, 3, False, b"new", "t")
 ATTEMPT = intents.Attempt(register=b"r", number=1, slot=2, began_ms=3)
-EDITED = operations.Edited(origin=1, size=2, expires_at_ms=3, told=OLD, replicas=("n1",))
-UNSUITABLE = operations.Unsuitable(reason="out-of-range", version=1, number="2")
-VERDICT = intents.Verdict(number=1, versions={b"k": 3}, fingerprint=b"f", answer=intents.Applied([EDITED]))
+EDITED = operations.Edited(origin=1, size=2, expires_at_ms=3, returned_value=OLD, replicas=("n1",))
+UNSUITABLE = operations.InvalidValue(reason="out-of-range", version=1, number="2")
+VERDICT = intents.TxnOutcome(number=1, versions={b"k": 3}, fingerprint=b"f", answer=intents.Applied([EDITED]))
 ACTIONS = (
     operations.Get(),
     operations.Set(b"v", "t", keeps_ttl=True),
@@ -34,10 +34,10 @@ ACTIONS = (
 )
 CHANGES = [
     operations.Edit(operations.Touch(), equals=b"v", fence=Fence("l", 1), ttl_ms=2, turn=3, now_ms=4),
-    intents.Lock(ATTEMPT, tuple(map(operations.Edit, ACTIONS)), waits=True, now_ms=1),
-    intents.Unlock(ATTEMPT, committed=3),
-    intents.Decide(ATTEMPT, intents.Verdict(1, {}, b"", operations.Failed(place=2, why=UNSUITABLE))),
-    intents.Close(number=1),
+    intents.WriteIntent(ATTEMPT, tuple(map(operations.Edit, ACTIONS)), waits=True, now_ms=1),
+    intents.ResolveIntent(ATTEMPT, committed=3),
+    intents.CommitOrAbort(ATTEMPT, intents.TxnOutcome(1, {}, b"", operations.Failed(place=2, why=UNSUITABLE))),
+    intents.AllowExpiry(number=1),
 ]
 REQUESTS = [
     *(Forward(b"k", change, 2, 9) for change in CHANGES),
@@ -75,7 +75,7 @@ def test_intents_and_decisions_are_read_as_they_were_written() -> None:
     found = intents.intent_of(Record(3, 1, False, intent, "\0intent"))
     assert found == intents.Intent(ATTEMPT, version=3, before=OLD, after=NEW)
     found = intents.decision_of(Record(3, 3, False, decision))
-    assert found == intents.Decision(VERDICT, aborted=(4,), kept_until_ms=5, is_needed=True)
+    assert found == intents.TxnRecord(VERDICT, aborted=(4,), kept_until_ms=5, is_needed=True)
 
 
 def test_precedence_and_random_keys_are_known_by_what_they_always_were() -> None:

@@ -7,10 +7,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from kvstore.cluster.coordination.driver import Context
+from kvstore.cluster.coordination.driver import ProtocolContext
 from kvstore.cluster.coordination.writing.batch import batch_of_one
 from kvstore.cluster.coordination.writing.forwarding import Forwarding
-from kvstore.cluster.membership.health import Fitness, Roster
+from kvstore.cluster.membership.health import NodeHealth, PeerHealth
 from kvstore.cluster.model.changes import Put
 from kvstore.cluster.protocol.messages import PRECEDENCE_PROTOCOL, REQUEST_LOG_PROTOCOL
 from kvstore.cluster.protocol.retries import votes_of_log_keepers
@@ -21,9 +21,9 @@ from kvstore.storage.request_log import RequestId
 PEER = 1
 
 
-def roster_after_restart(reported: int | None) -> Roster:
+def roster_after_restart(reported: int | None) -> PeerHealth:
     """Return the roster of node 0. All peers were current, and then one has restarted and reported this version."""
-    roster = Roster(lambda _: True, 0, Fitness())
+    roster = PeerHealth(lambda _: True, 0, NodeHealth())
     for slot in (PEER, 2):
         roster.note_protocol(slot, REQUEST_LOG_PROTOCOL)
     roster.note_restart(PEER)
@@ -40,7 +40,7 @@ async def test_a_request_id_is_forwarded_only_to_a_process_that_has_reported_sup
     passed_over = []
     transport = SimpleNamespace(send=lambda slot, *_: sent_to.append(slot))
     ballots = BallotClock(clock, 0, 0, lambda _, done: done())
-    context = Context(transport, ballots, clock, Random(0), roster_after_restart(reported))
+    context = ProtocolContext(transport, ballots, clock, Random(0), roster_after_restart(reported))
     batch = batch_of_one(b"k", Put(b"v", "", request=request_id), 2, clock.monotonic_s() + 60, lambda _: None)
     Forwarding(context, batch, (0,), lambda batch, places, slots: passed_over.extend(slots)).send(PEER, ())
     is_safe = request_id is None or reported == REQUEST_LOG_PROTOCOL

@@ -13,7 +13,7 @@ from kvstore.cluster.coordination.writing.batch import batch_of_one
 from kvstore.cluster.coordination.writing.primary import Primary
 from kvstore.cluster.coordination.writing.strong_rounds import AcceptRound
 from kvstore.cluster.link.frames import Requests, decode_requests, encode
-from kvstore.cluster.membership.health import Bar
+from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.model.changes import Compute, Computed, Put
 from kvstore.cluster.model.requests import (
     Condition,
@@ -259,7 +259,7 @@ async def test_a_replica_that_left_a_write_out_is_not_counted() -> None:
     """It is full, and nobody has heard of it yet; with the third silent there is no majority."""
     cluster, keys = await prepared(3)
     cluster.network.treat(Fate.SILENT, target=2)
-    cluster.nodes[1].fitness.bar(Bar.READ_ONLY, "its disk is full")
+    cluster.nodes[1].fitness.bar(HealthFlag.READ_ONLY, "its disk is full")
     outcomes = await put_all(cluster, keys, b"after", timeout_s=1)
     assert all(isinstance(outcome, Unknown) and outcome.needed == 2 for outcome in outcomes)
     assert all(cluster.values_on_disk(key) == [b"after", b"before", b"before"] for key in keys)

@@ -11,11 +11,11 @@ from random import Random
 
 import pytest
 
-from kvstore.cluster.membership.health import Bar
+from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.model.changes import RENEW, Merge
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import Written
-from kvstore.cluster.protocol.messages import Accept, AcceptMany, Forward, Prepare, Read, Reply, Request, Unfit
+from kvstore.cluster.protocol.messages import Accept, AcceptMany, Forward, PeerReply, Prepare, Read, Request, Unhealthy
 from kvstore.cluster.protocol.repair_messages import (
     CompareEntries,
     CompareLeaves,
@@ -99,8 +99,8 @@ def totals(cluster: Cluster, name: str) -> int:
     return sum(getattr(node.anti_entropy.ledger.totals, name) for node in cluster.nodes)
 
 
-async def answer_of(node: Node, request: Request) -> Reply:
-    answered: asyncio.Future[Reply] = asyncio.get_running_loop().create_future()
+async def answer_of(node: Node, request: Request) -> PeerReply:
+    answered: asyncio.Future[PeerReply] = asyncio.get_running_loop().create_future()
     node.on_request(request, 0, lambda _, reply: answered.set_result(reply), 0)
     return await answered
 
@@ -388,7 +388,7 @@ async def test_a_peer_that_becomes_unfit_in_the_middle_is_asked_no_more() -> Non
     for key in MANY_KEYS[:400]:
         await plant(cluster, key, new_record(cluster), [2])
     for node in cluster.nodes[:2]:
-        told = partial(node.roster.told, 2, Bar.RECOVERING)
+        told = partial(node.roster.told, 2, HealthFlag.RECOVERING)
         cluster.network.treat(Fate.DELIVERED, Read, source=node.slot, target=2, then=told)
     said = watch(cluster)
     await until(lambda: kinds(said, Read), 20)
@@ -434,17 +434,17 @@ async def test_a_replica_that_recovers_is_left_alone_and_leaves_others_alone(bar
     record = new_record(cluster)
     fitness = cluster.nodes[barred].fitness
     fitness.recovering.update(range(8))
-    fitness.bar(Bar.RECOVERING, "recovering")
+    fitness.bar(HealthFlag.RECOVERING, "recovering")
     await plant(cluster, b"key", record, [1])
     partitions = [(cluster.nodes[1].trees.partition_of(b"key"), 0)]
-    assert isinstance(await answer_of(cluster.nodes[barred], CompareRoots(1, partitions, [])), Unfit)
-    assert isinstance(await answer_of(cluster.nodes[barred], RepairPartition(*partitions[0])), Unfit)
+    assert isinstance(await answer_of(cluster.nodes[barred], CompareRoots(1, partitions, [])), Unhealthy)
+    assert isinstance(await answer_of(cluster.nodes[barred], RepairPartition(*partitions[0])), Unhealthy)
     said = watch(cluster)
     await asyncio.sleep(10 * INTERVAL_S)
     assert [request for _, target, request in said if target == barred and isinstance(request, Accept)] == []
     assert [request for source, _, request in said if source == barred and isinstance(request, COMPARING)] == []
     fitness.recovering.clear()
-    fitness.clear(Bar.RECOVERING)
+    fitness.clear(HealthFlag.RECOVERING)
     await until(partial(all_hold, cluster, {b"key": record}), 20)
 
 
@@ -455,7 +455,7 @@ async def test_a_replica_without_room_is_not_pressed_and_gives_what_it_has() -> 
     await plant(cluster, b"there", newer_there, [2])
     await plant(cluster, b"here", newer_here, [0])
     cluster.nodes[2].engine.folder.bytes_free = 1 << 10
-    await until(lambda: cluster.nodes[2].fitness.bars & Bar.READ_ONLY)
+    await until(lambda: cluster.nodes[2].fitness.bars & HealthFlag.READ_ONLY)
     await until(lambda: cluster.nodes[0].roster.bars.get(2))
     said = watch(cluster)
     await until(lambda: held(cluster, b"there").count(newer_there) == 3, 20)
@@ -550,10 +550,10 @@ async def test_large_values_move_a_few_at_a_time(monkeypatch: pytest.MonkeyPatch
     under_way = most = 0
     handle: Callable[..., None] = cluster.nodes[0].on_request
 
-    def counting(request: Request, age_ms: int, respond: Callable[[int, Reply], None], token: int) -> None:
+    def counting(request: Request, age_ms: int, respond: Callable[[int, PeerReply], None], token: int) -> None:
         nonlocal under_way, most
 
-        def respond_counted(token: int, reply: Reply) -> None:
+        def respond_counted(token: int, reply: PeerReply) -> None:
             nonlocal under_way
             under_way -= 1
             respond(token, reply)
@@ -673,7 +673,7 @@ async def test_a_repair_says_why_there_is_none() -> None:
     cluster = await form_cluster(4)
     without = next(number for number, slots in enumerate(cluster.topology.replica_slots) if 3 not in slots)
     refused = await answer_of(cluster.nodes[3], RepairPartition(without, 1000))
-    assert isinstance(refused, Unfit)
+    assert isinstance(refused, Unhealthy)
     assert "holds no replica" in refused.reason
     first = cluster.topology.replica_slots[without][0]
     cluster.network.treat(Fate.LOST, RepairPartition, target=first)
@@ -777,7 +777,7 @@ async def test_a_reply_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
 )
 async def test_what_no_replica_would_ask_is_refused(request_: Request) -> None:
     cluster = await form_cluster()
-    assert isinstance(await answer_of(cluster.nodes[0], request_), Unfit)
+    assert isinstance(await answer_of(cluster.nodes[0], request_), Unhealthy)
 
 
 async def test_a_leaf_whose_sum_is_wrong_is_summed_up_anew() -> None:

@@ -13,7 +13,7 @@ import pytest
 from kvstore.cluster.admission.controller import FEW, WINDOW_S
 from kvstore.cluster.coordination import coordinator
 from kvstore.cluster.coordination.writing.primary_handoff import PASS_ON_S
-from kvstore.cluster.membership.health import Bar
+from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.model.changes import Put
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import (
@@ -35,9 +35,9 @@ from kvstore.cluster.protocol.messages import (
     Forward,
     ForwardedMany,
     ForwardMany,
+    PeerReply,
     Prepare,
-    Reply,
-    Unfit,
+    Unhealthy,
     has_more,
 )
 from kvstore.server.auth.keyring import ANYBODY
@@ -147,8 +147,8 @@ async def test_what_was_not_sent_goes_on_to_others() -> None:
     assert not [target for target, asked in said if isinstance(asked, Forward) and target == 1], "not asked again"
 
 
-@pytest.mark.parametrize("bar", [Bar.READ_ONLY, Bar.RECOVERING])
-async def test_what_the_primary_refuses_goes_on_to_others(bar: Bar) -> None:
+@pytest.mark.parametrize("bar", [HealthFlag.READ_ONLY, HealthFlag.RECOVERING])
+async def test_what_the_primary_refuses_goes_on_to_others(bar: HealthFlag) -> None:
     cluster = await form_cluster()
     cluster.nodes[1].fitness.bar(bar, "for the test")  # nobody has heard of it yet
     outcomes = await put(cluster, 0, KEYS)
@@ -225,12 +225,12 @@ async def test_a_callback_that_fails_keeps_nobody_from_hearing() -> None:
 
 async def ask(
     cluster: Cluster, slot: int, puts: list[tuple[bytes, Put]], budget_ms: int, age_ms: int = 0
-) -> list[Reply]:
+) -> list[PeerReply]:
     """What that node replies, until it says that there is no more."""
-    replies: list[Reply] = []
+    replies: list[PeerReply] = []
     answered: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
-    def respond(token: int, reply: Reply) -> None:
+    def respond(token: int, reply: PeerReply) -> None:
         assert token == 10
         replies.append(reply)
         if not has_more(reply):
@@ -246,7 +246,7 @@ async def test_what_comes_too_late_is_not_begun() -> None:
     cluster = await form_cluster()
     keys = led_by(cluster, 1)
     replies = await ask(cluster, 1, [(key, Put(b"new", "")) for key in keys], budget_ms=100, age_ms=100)
-    assert all(isinstance(reply, Unfit) for reply in replies)
+    assert all(isinstance(reply, Unhealthy) for reply in replies)
     await asyncio.sleep(1.0)
     assert all(cluster.values_on_disk(key) == [None, None, None] for key in keys)
 
@@ -285,7 +285,7 @@ async def test_a_node_without_a_replica_refuses_all_of_it() -> None:
     key = cluster.key_without(1)
     others = led_by(cluster, 1)
     replies = await ask(cluster, 1, [(one, Put(b"new", "")) for one in (*others, key)], budget_ms=1_000)
-    assert all(isinstance(reply, Unfit) for reply in replies)
+    assert all(isinstance(reply, Unhealthy) for reply in replies)
     await asyncio.sleep(1.0)
     assert not any(b"new" in cluster.values_on_disk(one) for one in others)
 

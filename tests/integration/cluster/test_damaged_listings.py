@@ -9,7 +9,7 @@ import pytest
 
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import Listed, ListRequest, Unavailable, Written
-from kvstore.cluster.protocol.messages import Prepare, Scan, Scanned, Unfit
+from kvstore.cluster.protocol.messages import Prepare, Scan, Scanned, Unhealthy
 from kvstore.storage.engine import ScanPage
 from tests.support.in_process_cluster import Cluster, Fate, form_cluster, until
 
@@ -68,7 +68,7 @@ async def test_pages_without_a_damaged_record_are_told() -> None:
 
     async def scanned(prefix: bytes, after: bytes | None, limit: int) -> bool:
         reply = await cluster.nodes[2].replica.scan(Scan(prefix, after, limit, False))
-        assert isinstance(reply, Scanned | Unfit)
+        assert isinstance(reply, Scanned | Unhealthy)
         return isinstance(reply, Scanned)
 
     assert await scanned(b"key-", None, 7)

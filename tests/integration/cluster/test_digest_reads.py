@@ -9,7 +9,7 @@ from typing import TypeVar
 import pytest
 
 from kvstore.cluster.coordination.reading import digest_reads
-from kvstore.cluster.membership.health import Bar
+from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import FencedReadOutcome, Found, ReadOutcome, ReadRequest, TimedOut, Written
 from kvstore.cluster.protocol.messages import (
@@ -19,8 +19,8 @@ from kvstore.cluster.protocol.messages import (
     DigestRead,
     Digests,
     Heartbeat,
+    PeerReply,
     Read,
-    Reply,
     Request,
 )
 from kvstore.storage.ballot import NONE
@@ -129,7 +129,7 @@ async def test_what_a_replica_says_of_a_digest_read() -> None:
     await cluster.ask(1, Read(b"absent", value=True))
     node.disk.clear()
     ballot = node.ballots.tick()
-    answered: list[Reply] = []
+    answered: list[PeerReply] = []
     accept = Accept(b"uncommitted", Record(ballot, ballot, False, b"value"), NONE)
     await cluster.ask(1, Read(b"uncommitted", value=True))
     node.on_request(accept, 0, lambda _, reply: answered.append(reply), 0)
@@ -141,7 +141,7 @@ async def test_what_a_replica_says_of_a_digest_read() -> None:
     node.disk.set()
     await until(lambda: answered)
     assert await cluster.ask(1, digest_read) == Digests([there.ballot, UNSEEN, NONE, ballot])  # type: ignore[arg-type]
-    node.fitness.bar(Bar.RECOVERING, "it lost its memory")
+    node.fitness.bar(HealthFlag.RECOVERING, "it lost its memory")
     assert await cluster.ask(1, digest_read) == Digests([UNSEEN] * 4)  # type: ignore[arg-type]
 
 
@@ -233,8 +233,8 @@ async def test_what_this_node_has_not_in_memory_is_not_compared() -> None:
     assert [request.keys for _, _, request in said if isinstance(request, DigestRead)] == [[*KEYS[:3], *KEYS[4:]]]
 
 
-@pytest.mark.parametrize("bar", [Bar.READ_ONLY, Bar.UNVERIFIED])
-async def test_a_node_that_is_not_fit_does_not_go_by_what_it_holds(bar: Bar) -> None:
+@pytest.mark.parametrize("bar", [HealthFlag.READ_ONLY, HealthFlag.UNVERIFIED])
+async def test_a_node_that_is_not_fit_does_not_go_by_what_it_holds(bar: HealthFlag) -> None:
     cluster = await agreeing(without=None)
     cluster.nodes[0].fitness.bar(bar, "something stands against it")
     said = watch(cluster)

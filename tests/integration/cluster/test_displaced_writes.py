@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from kvstore.cluster.coordination.driver import Context, OnOutcome
+from kvstore.cluster.coordination.driver import OnOutcome, ProtocolContext
 from kvstore.cluster.coordination.hints import size_of
 from kvstore.cluster.coordination.writing.displaced_writes import AT_ONCE, ATTEMPT_S, INTERVAL_S
 from kvstore.cluster.model.requests import Found, TimedOut, Written
@@ -170,7 +170,7 @@ async def test_the_oldest_that_is_kept_aside_is_known_by_partition() -> None:
 class AtOnce:
     """Counts the merges that a node hands over."""
 
-    def __init__(self, context: Context) -> None:
+    def __init__(self, context: ProtocolContext) -> None:
         self.begun = self.under_way = self.most = 0
         self._hand_over = context.submit
         context.submit = self.hand_over

@@ -10,7 +10,7 @@ import pytest
 
 from kvstore.cluster.coordination.granted_fences import GrantedFences
 from kvstore.cluster.coordination.reading.listing import BEHIND_INTERNAL
-from kvstore.cluster.membership.health import Bar
+from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.locks.outcomes import LockGranted
 from kvstore.cluster.model.locks.state import LockState, encode, lock_key
@@ -348,7 +348,7 @@ async def test_a_fenced_tombstone_that_somebody_lacks_is_sent_though_a_floor_cov
 
 
 async def recovered(node: Node) -> None:
-    await until(lambda: not node.fitness.bars & (Bar.UNVERIFIED | Bar.RECOVERING))
+    await until(lambda: not node.fitness.bars & (HealthFlag.UNVERIFIED | HealthFlag.RECOVERING))
 
 
 async def missed_by(cluster: Cluster, slot: int) -> None:
@@ -377,7 +377,7 @@ async def test_recovery_loses_no_fence(missed: int, forgets: int, is_older: bool
     await missed_by(cluster, missed)
     await cluster.end(forgets)
     node = await cluster.begin(forgets, folder)
-    await until(lambda: node.fitness.bars & Bar.RECOVERING)
+    await until(lambda: node.fitness.bars & HealthFlag.RECOVERING)
     await recovered(node)
     if missed != forgets:
         other = 3 - missed - forgets

@@ -6,10 +6,10 @@ import asyncio
 
 import pytest
 
-from kvstore.cluster.membership.health import Bar
+from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.model.consistency import Level
-from kvstore.cluster.model.requests import Found, Listed, NoRoom, Unavailable, Written
-from kvstore.cluster.protocol.messages import Held, Prepare, Read, Unfit
+from kvstore.cluster.model.requests import Found, Listed, NoDiskSpace, Unavailable, Written
+from kvstore.cluster.protocol.messages import Held, Prepare, Read, Unhealthy
 from kvstore.cluster.recovery.startup_check import UNVERIFIED_FROM
 from tests.support.in_process_cluster import Cluster, Node, form_cluster, until
 from tests.support.memory_engine import MemoryFolder
@@ -40,18 +40,18 @@ async def test_it_is_read_through(level: Level) -> None:
     listed = await cluster.page(2, KEY, level=level)
     assert isinstance(listed, Listed)
     assert [entry.key for entry in listed.entries] == [KEY]
-    assert isinstance(await cluster.put(2, KEY, b"more"), NoRoom)
+    assert isinstance(await cluster.put(2, KEY, b"more"), NoDiskSpace)
 
 
 async def test_it_is_half_of_a_reading_majority_and_no_half_of_a_writing_one() -> None:
     cluster, node, folder = await started_without_room()
-    assert node.fitness.bars == Bar.READ_ONLY | Bar.STUCK
+    assert node.fitness.bars == HealthFlag.READ_ONLY | HealthFlag.STUCK
     cluster.network.cut_off(0)
     for at in (1, 2):
         read = await cluster.get(at, KEY)
         assert isinstance(read, Found)
         assert read.replicas == ("n1", "n2")
-    assert isinstance(await cluster.ask(2, Prepare(KEY, cluster.nodes[1].ballots.tick())), Unfit)
+    assert isinstance(await cluster.ask(2, Prepare(KEY, cluster.nodes[1].ballots.tick())), Unhealthy)
     assert isinstance(await cluster.put(1, KEY, b"more"), Unavailable)
     cluster.network.rejoin(0)
     sequence = folder.commit_sequence
@@ -76,8 +76,8 @@ async def test_it_answers_nothing_before_its_memory_is_known_to_be_whole() -> No
         cluster.network.cut_off(slot)
     node = await cluster.begin(2, folder)
     await asyncio.sleep(A_WHILE_S)
-    assert node.fitness.bars & Bar.UNVERIFIED
-    assert isinstance(await cluster.ask(2, Read(KEY, value=True)), Unfit)
+    assert node.fitness.bars & HealthFlag.UNVERIFIED
+    assert isinstance(await cluster.ask(2, Read(KEY, value=True)), Unhealthy)
     cluster.network.rejoin(0)
-    await until(lambda: not node.fitness.bars & Bar.UNVERIFIED)
+    await until(lambda: not node.fitness.bars & HealthFlag.UNVERIFIED)
     assert isinstance(await cluster.ask(2, Read(KEY, value=True)), Held)

@@ -13,10 +13,10 @@ from kvstore.cluster.coordination import hints as hints_module
 from kvstore.cluster.coordination.driver import OnOutcome
 from kvstore.cluster.coordination.hints import ANSWER_S, IN_FLIGHT, INTERVAL_S, RATE_PER_S, size_of
 from kvstore.cluster.coordination.writing.weak_writes import HINT_AFTER_S
-from kvstore.cluster.membership.health import Bar
+from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import Found, Overloaded, Unavailable, Unknown, WriteOutcome, Written
-from kvstore.cluster.protocol.messages import Accept, Answer, Change, Prepare, Promised, Request, Respond, Unfit
+from kvstore.cluster.protocol.messages import Accept, Change, PeerResult, Prepare, Promised, Request, Respond, Unhealthy
 from kvstore.cluster.protocol.repair_messages import CompareRoots, Inventory, RepairPartition
 from kvstore.cluster.runtime.ballot_clock import BALLOT_MS_SHIFT
 from kvstore.storage.record import Record
@@ -102,14 +102,14 @@ class Accepts:
             self._handle(request, age_ms, respond, token)
             return
         if request.key in self.unfit_for:
-            respond(token, Unfit("for a test"))
+            respond(token, Unhealthy("for a test"))
             return
         self.seen.append((request.key, request.record.value))
         self.at_s.append(asyncio.get_running_loop().time())
         self.unanswered += 1
         self.most_at_once = max(self.most_at_once, self.unanswered)
 
-        def answered(token: int, answer: Answer) -> None:
+        def answered(token: int, answer: PeerResult) -> None:
             self.unanswered -= 1
             respond(token, answer)  # type: ignore[arg-type]
 
@@ -296,8 +296,8 @@ async def test_a_late_accept_and_the_hint_are_one_write() -> None:
     assert hints_of(outsider) == []
 
 
-@pytest.mark.parametrize("bar", [Bar.RECOVERING, Bar.UNVERIFIED])
-async def test_a_node_that_may_not_vote_may_keep_an_eventual_write(bar: Bar) -> None:
+@pytest.mark.parametrize("bar", [HealthFlag.RECOVERING, HealthFlag.UNVERIFIED])
+async def test_a_node_that_may_not_vote_may_keep_an_eventual_write(bar: HealthFlag) -> None:
     """Its own replica is one of those that get it later."""
     cluster = await form_cluster()
     await asyncio.sleep(1)

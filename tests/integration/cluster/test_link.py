@@ -35,19 +35,19 @@ from kvstore.cluster.model.changes import Merge, Put
 from kvstore.cluster.protocol.messages import (
     Accept,
     Accepted,
-    Answer,
     Forward,
     Forwarded,
     Heartbeat,
     Held,
-    Lost,
+    NoReply,
+    PeerReply,
+    PeerResult,
     Promised,
     Read,
-    Reply,
     Request,
     Respond,
     Settled,
-    Unfit,
+    Unhealthy,
     WrongEpoch,
 )
 from kvstore.cluster.runtime.clock import SystemClock
@@ -157,22 +157,22 @@ async def test_a_listener_that_proves_nothing_is_not_believed(ends: Ends) -> Non
         writer.close()
 
     dialler = ends.dial(await ends.stranger(say_ready))
-    answers: list[Answer] = []
+    answers: list[PeerResult] = []
     async with asyncio.timeout(PATIENCE_S):
         while len(heard) < 2:
             assert not dialler.is_up
             dialler.send(Accept(b"key", Record(5, 5, False, b"private"), 0), lambda _, answer: answers.append(answer))
             await asyncio.sleep(0.005)
     assert all(b"private" not in said for said in heard)
-    assert set(answers) == {Lost(sent=False)}
+    assert set(answers) == {NoReply(sent=False)}
 
 
 async def test_a_peer_that_is_refused_is_heard_and_may_read(ends: Ends) -> None:
     """In one frame: what would change something is answered at once, the rest is handed on. Nothing is cut off."""
     dialler = await ends.connect()
-    answers: list[Answer] = []
+    answers: list[PeerResult] = []
 
-    def on_answer(_: int, answer: Answer) -> None:
+    def on_answer(_: int, answer: PeerResult) -> None:
         answers.append(answer)
 
     accept = Accept(b"key", Record(5, 5, False, b"value"), 0)
@@ -180,7 +180,7 @@ async def test_a_peer_that_is_refused_is_heard_and_may_read(ends: Ends) -> None:
     for request in (accept, READ, Forward(b"key", Put(b"value", ""), 2, 1000), Heartbeat(1, 1)):
         dialler.send(request, on_answer)
     await until(lambda: len(answers) == 2)
-    assert answers == [Unfit("its clock is off")] * 2
+    assert answers == [Unhealthy("its clock is off")] * 2
     assert [type(request) for request, _, _ in ends.requests] == [Read, Heartbeat]
     ends.refused.clear()
     dialler.send(accept, on_answer)
@@ -223,10 +223,10 @@ async def test_large_requests_of_one_turn_are_cut_into_frames_a_peer_accepts(mes
     [Held(LARGE, False), Promised(LARGE), Forwarded(Settled(LARGE, ()))],
     ids=["held", "promised", "settled"],
 )
-async def test_large_replies_of_one_turn_are_cut_into_frames_a_peer_accepts(reply: Reply) -> None:
+async def test_large_replies_of_one_turn_are_cut_into_frames_a_peer_accepts(reply: PeerReply) -> None:
     """What a primary settled on carries a value too, and was counted as nothing."""
-    cut: list[list[tuple[int, Reply]]] = []
-    outbox: Outbox[Reply] = Outbox(cut.append)
+    cut: list[list[tuple[int, PeerReply]]] = []
+    outbox: Outbox[PeerReply] = Outbox(cut.append)
     for number in range(16):
         outbox.put(number, reply, frames.size_of(reply))
     await asyncio.sleep(0)
@@ -273,7 +273,7 @@ async def test_the_stranger_that_was_here_longest_makes_room(ends: Ends, monkeyp
 async def test_an_answer_that_its_asker_cannot_take_ends_nothing_else(ends: Ends) -> None:
     """A merge's future had been cancelled; its late answer ended the connection with all that was in flight."""
     dialler = await ends.connect()
-    answers: list[Answer] = []
+    answers: list[PeerResult] = []
     dialler.send(READ, _fail)
     dialler.send(READ, lambda _, answer: answers.append(answer))
     await until(lambda: len(ends.requests) == 2)
@@ -293,7 +293,7 @@ async def test_a_request_that_the_node_fails_on_ends_nothing_else(ends: Ends) ->
     """The same on the listening side."""
     dialler = await ends.connect()
     seen = list[int]()
-    answers = list[Answer]()
+    answers = list[PeerResult]()
 
     def fail_once(_: Request, __: int, respond: Respond, token: int) -> None:
         seen.append(token)
@@ -312,7 +312,7 @@ async def test_a_request_that_the_node_fails_on_ends_nothing_else(ends: Ends) ->
 async def test_answers_find_their_requests_in_any_order(ends: Ends) -> None:
     """By number, not by place in the line."""
     dialler = await ends.connect()
-    answers: dict[int, Answer] = {}
+    answers: dict[int, PeerResult] = {}
     for number in range(10):
         dialler.send(Read(b"%d" % number, value=True), partial(_note, answers, number))
     await until(lambda: len(ends.requests) == 10)
@@ -337,14 +337,14 @@ async def test_a_peer_whose_long_reply_is_on_its_way_is_heard(ends: Ends) -> Non
     assert heard == [dialler.peer.slot]
 
 
-def _note(answers: dict[int, Answer], number: int, _: int, answer: Answer) -> None:
+def _note(answers: dict[int, PeerResult], number: int, _: int, answer: PeerResult) -> None:
     answers[number] = answer
 
 
 async def test_a_peer_with_large_values_on_their_way_is_asked_for_more(ends: Ends) -> None:
     """It was taken for one that can't be reached as soon as a value was larger than the socket's buffer."""
     dialler = await ends.connect()
-    answers: list[Answer] = []
+    answers: list[PeerResult] = []
     for number in range(1, 13):
         large = Accept(b"%d" % number, Record(number, number, False, bytes(1 << 20)), 0)
         dialler.send(large, lambda _, answer: answers.append(answer))
@@ -356,7 +356,7 @@ async def test_a_peer_with_large_values_on_their_way_is_asked_for_more(ends: End
 async def test_what_was_in_flight_is_told_lost_and_sent_and_the_next_unsent(ends: Ends) -> None:
     """Nobody knows of the first; the second surely had no effect."""
     dialler = await ends.connect()
-    answers: list[Answer] = []
+    answers: list[PeerResult] = []
     dialler.send(READ, lambda _, answer: answers.append(answer))
     await until(lambda: bool(ends.requests))
     await ends.listener.stop()
@@ -364,13 +364,13 @@ async def test_what_was_in_flight_is_told_lost_and_sent_and_the_next_unsent(ends
     await until(lambda: ends.downs == [0])
     dialler.send(READ, lambda _, answer: answers.append(answer))
     await until(lambda: len(answers) == 2)
-    assert answers == [Lost(sent=True), Lost(sent=False)]
+    assert answers == [NoReply(sent=True), NoReply(sent=False)]
 
 
 async def test_a_request_under_another_topology_is_refused_and_changes_nothing(ends: Ends) -> None:
     """Of another epoch, or of the same epoch with anything else different."""
     dialler = await ends.connect()
-    answers: list[Answer] = []
+    answers: list[PeerResult] = []
     for other in (_other_epoch(), form("c", {"a": (HOST, 1), "b": (HOST, 2)}, {"a": "zone"}, 2, 4)):
         ends.topology = other
         dialler.send(READ, lambda _, answer: answers.append(answer))

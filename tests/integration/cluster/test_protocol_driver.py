@@ -8,22 +8,22 @@ from typing import Any
 
 import pytest
 
-from kvstore.cluster.coordination.driver import PATIENCE_S, SWEEP_S, Drive, Sweeper, Watched
+from kvstore.cluster.coordination.driver import SLOW_REPLICA_S, SWEEP_S, DeadlineTimer, HasDeadline, ProtocolDriver
 from kvstore.cluster.protocol.messages import Held, Prepare, Read
-from kvstore.cluster.protocol.steps import Answers, Ask, Pause, Step
+from kvstore.cluster.protocol.steps import Pause, Replies, SendRequest, Step
 from tests.support.in_process_cluster import GRACE_S, Cluster, Fate, form_cluster
 from tests.support.virtual_time import VirtualClock
 
 ALL = (0, 1, 2)
-Steps = Generator[Step, Answers, Any]
+Steps = Generator[Step, Replies, Any]
 
 
-class Item(Watched):
+class Item(HasDeadline):
     """Something watched that notes when it is called."""
 
     def __init__(self, deadline_s: float, patience_s: float = float("inf"), fails: bool = False) -> None:
         self.deadline_s = deadline_s
-        self.patience_s = patience_s
+        self.slow_after_s = patience_s
         self.fails = fails
         self.expired_s: list[float] = []
         self.hurried_s: list[float] = []
@@ -33,9 +33,9 @@ class Item(Watched):
         if self.fails:
             raise RuntimeError("this one fails")
 
-    def hurry(self) -> None:
+    def on_slow_replicas(self) -> None:
         self.hurried_s.append(_now_s())
-        self.patience_s = float("inf")
+        self.slow_after_s = float("inf")
         if self.fails:
             raise RuntimeError("this one fails")
 
@@ -50,7 +50,7 @@ class Talk:
     def __init__(self, cluster: Cluster, steps: Steps, timeout_s: float = 5.0) -> None:
         self.ended: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
         context = cluster.nodes[0].context
-        Drive(
+        ProtocolDriver(
             context, b"key", steps, ALL, _now_s() + timeout_s, self._said("ended"), lambda: self._said("expired")(None)
         ).start()
 
@@ -58,17 +58,17 @@ class Talk:
         return lambda end: self.ended.set_result((how, end))  # a second call would raise
 
 
-def _read(needed: int, *, hedge: bool = False, linger: bool = False) -> Ask:
-    return Ask(Read(b"key", value=True), needed, hedge=hedge, linger=linger)
+def _read(needed: int, *, hedge: bool = False, linger: bool = False) -> SendRequest:
+    return SendRequest(Read(b"key", value=True), needed, hedge=hedge, linger=linger)
 
 
-def _once(ask: Ask) -> Steps:
+def _once(ask: SendRequest) -> Steps:
     return (yield ask)
 
 
 async def test_a_deadline_is_kept_to_a_sweep() -> None:
     """Neither before it nor more than a sweep later, and once."""
-    sweeper = Sweeper(VirtualClock())
+    sweeper = DeadlineTimer(VirtualClock())
     items = [Item(deadline_s=0.1 + 0.013 * number) for number in range(50)]
     for item in items:
         sweeper.add(item)
@@ -81,7 +81,7 @@ async def test_a_deadline_is_kept_to_a_sweep() -> None:
 
 async def test_a_failing_callback_harms_no_other_deadline() -> None:
     """One exception ended the sweep for good: nothing on the node timed out after it."""
-    sweeper = Sweeper(VirtualClock())
+    sweeper = DeadlineTimer(VirtualClock())
     for patience_s in (0.05, float("inf")):
         sweeper.add(Item(deadline_s=0.1, patience_s=patience_s, fails=True))
     neighbour = Item(deadline_s=0.1, patience_s=0.05)
@@ -94,7 +94,7 @@ async def test_a_failing_callback_harms_no_other_deadline() -> None:
 
 async def test_what_is_over_is_not_called() -> None:
     """A conversation that ended in time does not expire."""
-    sweeper = Sweeper(VirtualClock())
+    sweeper = DeadlineTimer(VirtualClock())
     item = Item(deadline_s=0.1)
     sweeper.add(item)
     sweeper.discard(item)
@@ -103,7 +103,7 @@ async def test_what_is_over_is_not_called() -> None:
 
 
 async def test_what_another_one_ended_in_the_same_sweep_is_not_called() -> None:
-    sweeper = Sweeper(VirtualClock())
+    sweeper = DeadlineTimer(VirtualClock())
 
     class Ending(Item):
         def expire(self, now_s: float) -> None:
@@ -153,14 +153,14 @@ async def test_a_vote_that_cannot_be_won_is_over_at_once() -> None:
     ("ask", "silent", "waits_s", "heard"),
     [
         pytest.param(_read(2), (2,), 0.0, 2, id="enough is enough"),
-        pytest.param(_read(2, linger=True), (2,), PATIENCE_S, 2, id="lingering waits a moment for the rest"),
+        pytest.param(_read(2, linger=True), (2,), SLOW_REPLICA_S, 2, id="lingering waits a moment for the rest"),
         pytest.param(_read(2, linger=True), (), 0.0, 3, id="lingering with all of them waits for nobody"),
-        pytest.param(_read(2, hedge=True), (1, 2), PATIENCE_S, 1, id="hedging goes on without enough"),
+        pytest.param(_read(2, hedge=True), (1, 2), SLOW_REPLICA_S, 1, id="hedging goes on without enough"),
         pytest.param(_read(2), (1, 2), 5.0, 0, id="anything else waits for its deadline"),
         pytest.param(_read(2, linger=True), (1, 2), 5.0, 0, id="lingering without enough does too"),
     ],
 )
-async def test_how_long_a_round_waits(ask: Ask, silent: tuple[int, ...], waits_s: float, heard: int) -> None:
+async def test_how_long_a_round_waits(ask: SendRequest, silent: tuple[int, ...], waits_s: float, heard: int) -> None:
     """Patience is measured from the round's own beginning."""
     cluster = await form_cluster()
     for slot in silent:
@@ -176,7 +176,7 @@ async def test_an_answer_to_an_earlier_round_is_no_vote_in_the_next() -> None:
     """Two answers of one replica are one replica."""
     cluster = await form_cluster()
     cluster.network.treat(Fate.SILENT, target=2)
-    cluster.network.treat(Fate.DELIVERED, target=1, answer_after_s=PATIENCE_S + 2 * SWEEP_S)
+    cluster.network.treat(Fate.DELIVERED, target=1, answer_after_s=SLOW_REPLICA_S + 2 * SWEEP_S)
 
     def steps() -> Steps:
         yield _read(2, hedge=True)
@@ -191,7 +191,7 @@ async def test_nothing_is_sent_before_the_clocks_ceiling_is_on_disk_nor_after_th
     node = cluster.nodes[0]
     asked = []
     node.disk.clear()
-    promise = Ask(Prepare(b"key", node.ballots.tick()), 2)
+    promise = SendRequest(Prepare(b"key", node.ballots.tick()), 2)
     cluster.network.treat(Fate.SILENT, Prepare, then=lambda: asked.append(_now_s()))
     in_time = Talk(cluster, _once(promise), timeout_s=2)
     too_late = Talk(cluster, _once(promise), timeout_s=0.5)

@@ -8,7 +8,7 @@ from copy import deepcopy
 
 import pytest
 
-from kvstore.cluster.membership.health import Bar
+from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import Found, Listed, Written
 from kvstore.cluster.protocol.messages import (
@@ -21,7 +21,7 @@ from kvstore.cluster.protocol.messages import (
     Read,
     Refused,
     Scan,
-    Unfit,
+    Unhealthy,
 )
 from kvstore.cluster.protocol.repair_messages import Inventory, PromiseRaised, RaisePromise
 from kvstore.cluster.recovery import partition_recovery as recovering
@@ -37,7 +37,7 @@ from tests.support.in_process_cluster import MANY_KEYS, Cluster, Fate, Node, for
 from tests.support.memory_engine import MemoryEngine, MemoryFolder
 from tests.support.virtual_time import WALL_START_MS
 
-BARS = Bar.UNVERIFIED | Bar.RECOVERING
+BARS = HealthFlag.UNVERIFIED | HealthFlag.RECOVERING
 KEYS = [b"key-%d" % number for number in range(60)]
 A_WHILE_S = 3.0
 SCRUBBED_S = 70.0
@@ -146,7 +146,7 @@ async def test_an_empty_folder_is_filled_before_it_votes() -> None:
     cluster.network.treat(Fate.SILENT, Inventory)
     node = await wiped(cluster, 2)
     await asyncio.sleep(A_WHILE_S)
-    assert node.fitness.bars == Bar.RECOVERING
+    assert node.fitness.bars == HealthFlag.RECOVERING
     assert "remembers this member with another folder" in node.fitness.reasons[0]
     for slot in (0, 1, 2):
         for key in (KEYS[1], KEYS[2]):
@@ -156,7 +156,7 @@ async def test_an_empty_folder_is_filled_before_it_votes() -> None:
             assert isinstance(await cluster.put(slot, b"more", b"during"), Written)
     ballot = node.ballots.tick()
     for request in (Prepare(KEYS[1], ballot), Accept(KEYS[1], Record(ballot, ballot, False, b"x"), NONE)):
-        assert isinstance(await cluster.ask(2, request), Unfit)
+        assert isinstance(await cluster.ask(2, request), Unhealthy)
     cluster.network.heal()
     await recovered(node)
     assert_equal(cluster)
@@ -174,7 +174,7 @@ async def test_an_older_folder_gets_what_it_missed_and_keeps_what_only_it_has() 
         await cluster.put(0, key, b"second", needed=3)
     await cluster.end(2)
     node = await cluster.begin(2, old)
-    await until(lambda: node.fitness.bars & Bar.RECOVERING)
+    await until(lambda: node.fitness.bars & HealthFlag.RECOVERING)
     await recovered(node)
     for key in KEYS:
         assert records(node)[key] == records(cluster.nodes[0])[key]
@@ -196,7 +196,7 @@ async def test_a_weak_record_that_recovery_pushes_out_is_kept_aside_and_comes_ba
         assert isinstance(await cluster.ask(slot, Accept(key, settled, NONE)), Accepted)
     cluster.nodes[0].recollection.peers.told(2, cluster.nodes[2].recollection.boot, old.commit_sequence + 1)
     node = await cluster.begin(2, old)
-    await until(lambda: node.fitness.bars & Bar.RECOVERING)
+    await until(lambda: node.fitness.bars & HealthFlag.RECOVERING)
     await recovered(node)
     await until(lambda: records(cluster.nodes[0])[key].origin == weak.origin)
 
@@ -209,7 +209,7 @@ async def test_a_log_that_was_cut_short_is_a_lost_memory_though_nobody_remembers
         del folder.states[key]
     folder.was_cut_short = "the log ends in damage"
     node = await cluster.begin(2, folder)
-    assert node.fitness.bars == Bar.RECOVERING
+    assert node.fitness.bars == HealthFlag.RECOVERING
     assert "the log ends in damage" in node.fitness.reasons[0]
     await recovered(node)
     assert all(records(node)[key] == records(cluster.nodes[0])[key] for key in lost)
@@ -227,12 +227,12 @@ async def test_an_interrupted_recovery_begins_anew() -> None:
     folder.was_cut_short = None
     await cluster.end(2)
     node = await cluster.begin(2, folder)
-    assert node.fitness.bars == Bar.RECOVERING
+    assert node.fitness.bars == HealthFlag.RECOVERING
     cluster.network.heal()
     await recovered(node)
     await cluster.end(2)
     node = await cluster.begin(2, folder)
-    assert node.fitness.bars == Bar.UNVERIFIED
+    assert node.fitness.bars == HealthFlag.UNVERIFIED
     await recovered(node)
 
 
@@ -266,7 +266,7 @@ async def test_the_folder_that_was_lost_and_comes_back_has_missed_what_was_voted
     cluster.network.rejoin(1)
     node = await cluster.begin(2, unmounted)
     await asyncio.sleep(A_WHILE_S)
-    assert node.fitness.bars == Bar.RECOVERING
+    assert node.fitness.bars == HealthFlag.RECOVERING
     cluster.network.heal()
     await recovered(node)
     found = await cluster.get(2, key)
@@ -294,7 +294,7 @@ async def test_an_old_folder_does_not_send_a_member_that_has_long_recovered_into
     await cluster.end(2)
     copy.in_use = False
     await cluster.begin(2, copy)
-    await until(lambda: bool(cluster.nodes[2].fitness.bars & Bar.RECOVERING))
+    await until(lambda: bool(cluster.nodes[2].fitness.bars & HealthFlag.RECOVERING))
     for _ in range(200):
         assert not cluster.nodes[1].fitness.bars
         await asyncio.sleep(0.05)
@@ -307,7 +307,7 @@ async def test_it_waits_for_those_who_are_away_and_says_for_whom() -> None:
     cluster.network.cut_off(1)
     node = await wiped(cluster, 2)
     await asyncio.sleep(A_WHILE_S)
-    assert node.fitness.bars == Bar.RECOVERING
+    assert node.fitness.bars == HealthFlag.RECOVERING
     assert "it waits: for word of n1" in node.fitness.reasons[0]
     cluster.network.treat(Fate.SILENT, RaisePromise, target=1)
     cluster.network.rejoin(1)
@@ -326,7 +326,7 @@ async def test_two_that_lost_their_memory_do_not_recover_from_each_other() -> No
         await cluster.end(slot)
     nodes = [await cluster.begin(slot) for slot in (1, 2)]
     await asyncio.sleep(30)
-    assert [node.fitness.bars for node in nodes] == [Bar.RECOVERING] * 2
+    assert [node.fitness.bars for node in nodes] == [HealthFlag.RECOVERING] * 2
 
 
 @pytest.mark.parametrize(("count", "replicas"), [(2, 2), (4, 4), (5, 3), (5, 5)])
@@ -380,7 +380,7 @@ class CopiesFromBoth(Recovery):
     """What looks like enough: the newest of what each of the others holds."""
 
     async def _recover(self, partition: int) -> None:
-        for slot in self._parts.others(partition):
+        for slot in self._parts.other_replicas(partition):
             page = await self._rounds.ask(slot, Inventory(partition, None, 1000))
             for row in page.rows:  # type: ignore[union-attr]
                 held = await self._rounds.ask(slot, Read(row.key, value=True))
@@ -456,7 +456,7 @@ async def test_what_a_floor_covers_does_not_come_back_with_an_old_folder() -> No
         assert gone not in node.engine.folder.states
         node.recollection.peers.told(2, cluster.nodes[2].recollection.boot, old.commit_sequence + 1)
     node = await cluster.begin(2, old)
-    await until(lambda: node.fitness.bars & Bar.RECOVERING)
+    await until(lambda: node.fitness.bars & HealthFlag.RECOVERING)
     await recovered(node)
     assert gone not in records(node)
     assert node.marks.floors[partition] == floor
@@ -495,7 +495,7 @@ async def test_a_record_found_damaged_when_it_is_read_becomes_whole_and_nobody_s
     node = await cluster.begin(2, folder)
     await recovered(node)
     cluster.network.treat(Fate.SILENT, Prepare, source=2)
-    assert isinstance(await cluster.ask(2, Read(key, value=True)), Unfit)
+    assert isinstance(await cluster.ask(2, Read(key, value=True)), Unhealthy)
     read = await cluster.get(2, key, level=Level.EVENTUAL)
     assert isinstance(read, Found)
     assert read.record is not None
@@ -533,11 +533,11 @@ async def test_a_record_that_was_removed_is_not_taken_for_an_absence_after_a_res
     node.engine.damage(key, "its checksum is wrong")
     await asyncio.sleep(SCRUBBED_S)
     assert key not in node.engine.folder.states
-    assert isinstance(await cluster.ask(2, Read(key, value=True)), Unfit)  # though it was in memory
+    assert isinstance(await cluster.ask(2, Read(key, value=True)), Unhealthy)  # though it was in memory
     folder = await cluster.end(2)
     node = await cluster.begin(2, folder)
     await recovered(node)
-    assert isinstance(await cluster.ask(2, Read(key, value=True)), Unfit)
+    assert isinstance(await cluster.ask(2, Read(key, value=True)), Unhealthy)
     cluster.network.heal()
     await until(lambda: key in node.engine.folder.states)
     await asyncio.sleep(A_WHILE_S)
@@ -588,7 +588,7 @@ async def test_a_folder_with_pages_that_cannot_be_read_takes_no_part_any_more() 
 
     node.engine.scrub = scrub  # type: ignore[method-assign, assignment]
     await asyncio.sleep(5 * SCRUBBED_S)
-    assert node.fitness.bars == Bar.RECOVERING
+    assert node.fitness.bars == HealthFlag.RECOVERING
     assert "a page can't be read; start this node again" in node.fitness.reasons[0]
     folder = await cluster.end(2)
     with pytest.raises(FolderDamaged, match="a page can't be read"):
@@ -606,7 +606,7 @@ async def test_a_node_that_lost_some_key_knows_it_after_a_restart() -> None:
     await asyncio.sleep(A_WHILE_S)
     folder = await cluster.end(2)
     node = await cluster.begin(2, folder)
-    assert node.fitness.bars == Bar.RECOVERING
+    assert node.fitness.bars == HealthFlag.RECOVERING
     cluster.network.heal()
     await recovered(node)
 
@@ -622,7 +622,7 @@ async def test_a_damaged_record_is_settled_above_what_it_may_have_promised() -> 
     folder.damaged[key] = "its checksum is wrong"
     node = await cluster.begin(2, folder)
     await recovered(node)
-    assert isinstance(await cluster.ask(2, Read(key, value=True)), Unfit)
+    assert isinstance(await cluster.ask(2, Read(key, value=True)), Unhealthy)
     await until(lambda: key not in node.replica.states.damaged)
     older = ballot_of(WALL_START_MS + 3_600_000, 1, 0)
     assert isinstance(await cluster.ask(2, Accept(key, Record(older, older, False, b"x"), NONE)), Refused)
@@ -656,7 +656,7 @@ async def test_an_answer_to_a_question_from_before_the_bar_says_too_little() -> 
     for slot in (0, 1):
         recovery.heard(slot, 1, asked_s)
     await asyncio.sleep(A_WHILE_S)
-    assert cluster.nodes[2].fitness.bars == Bar.RECOVERING
+    assert cluster.nodes[2].fitness.bars == HealthFlag.RECOVERING
     cluster.network.heal()
     await recovered(cluster.nodes[2])
 
@@ -665,8 +665,8 @@ async def test_a_listing_leaves_a_node_that_recovers_out() -> None:
     cluster = await filled()
     cluster.network.treat(Fate.SILENT, Inventory)
     node = await wiped(cluster, 2)
-    await until(lambda: node.fitness.bars == Bar.RECOVERING)
-    assert isinstance(await cluster.ask(2, Scan(b"", None, 10, values=False)), Unfit)  # type: ignore[arg-type]
+    await until(lambda: node.fitness.bars == HealthFlag.RECOVERING)
+    assert isinstance(await cluster.ask(2, Scan(b"", None, 10, values=False)), Unhealthy)  # type: ignore[arg-type]
     page = await cluster.page(2, b"key-1")
     assert isinstance(page, Listed)
     assert b"key-11" in {entry.key for entry in page.entries}

@@ -9,7 +9,7 @@ from random import Random
 
 import pytest
 
-from kvstore.cluster.protocol.messages import Accept, Accepted, Held, Prepare, Promised, Read, Reply, Unfit
+from kvstore.cluster.protocol.messages import Accept, Accepted, Held, PeerReply, Prepare, Promised, Read, Unhealthy
 from kvstore.cluster.replica.hash_trees import digest
 from kvstore.cluster.replica.record_cache import ENTRY_OVERHEAD_BYTES, STRAYS_MAX, RecordCache
 from kvstore.cluster.runtime.ballot_clock import AHEAD_MS_MAX, BALLOT_MS_SHIFT
@@ -60,7 +60,7 @@ async def test_a_reply_waits_for_the_commit_of_what_it_shows() -> None:
     await cluster.ask(0, Read(KEY, value=True))
     node.disk.clear()
     record = _record(cluster, 0, b"value")
-    replies: list[Reply] = []
+    replies: list[PeerReply] = []
     for request in (Accept(KEY, record, NONE), Read(KEY, value=True)):
         node.replica.handle(request, lambda _, reply: replies.append(reply), 0)
     await asyncio.sleep(1)
@@ -136,7 +136,7 @@ async def test_what_was_read_before_a_key_was_restored_does_not_come_back(monkey
         await may_go_on.wait()
         return found
 
-    replies: list[Reply] = []
+    replies: list[PeerReply] = []
     with monkeypatch.context() as patch:
         patch.setattr(node.engine, "load", load_for_long)
         node.replica.handle(Read(KEY, value=True), lambda _, reply: replies.append(reply), 0)
@@ -159,7 +159,7 @@ async def test_a_ballot_from_far_ahead_changes_nothing(ahead: int) -> None:
     record = Record(ballot, ballot, False, b"poison")
     small = _record(cluster, 0, b"small")
     for request in (Prepare(KEY, ballot), Accept(KEY, record, NONE), Accept(KEY, small, ballot)):
-        assert isinstance(await cluster.ask(0, request), Unfit)
+        assert isinstance(await cluster.ask(0, request), Unhealthy)
     own = cluster.nodes[0].ballots.tick()
     assert own < ballot
     assert await cluster.ask(0, Prepare(KEY, own)) == Promised(None)
@@ -190,7 +190,7 @@ async def test_a_damaged_record_takes_part_in_nothing() -> None:
     cluster.nodes[0].replica.states.cache.remove(KEY)
     cluster.nodes[0].engine.damage(KEY, "the checksum does not match")
     for request in (Read(KEY, value=True), Prepare(KEY, cluster.nodes[1].ballots.tick())):
-        assert isinstance(await cluster.ask(0, request), Unfit)
+        assert isinstance(await cluster.ask(0, request), Unhealthy)
     assert type(await cluster.put(1, KEY, b"value")).__name__ == "Written"
     assert cluster.nodes[0].replica.peek(KEY) is None
 

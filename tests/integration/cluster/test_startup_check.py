@@ -7,12 +7,12 @@ from copy import deepcopy
 
 import pytest
 
-from kvstore.cluster.membership.health import Bar
+from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.membership.peer_history import GROWTH_WRITTEN, PEERS, PeerMemory
 from kvstore.cluster.model.changes import SETTLE
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import Found, Written
-from kvstore.cluster.protocol.messages import Accept, Alive, Forward, Heartbeat, Prepare, Read, Remembered, Unfit
+from kvstore.cluster.protocol.messages import Accept, Alive, Forward, Heartbeat, Prepare, Read, Remembered, Unhealthy
 from kvstore.cluster.recovery.startup_check import UNVERIFIED_FROM, Recall, Standing, Verification
 from kvstore.cluster.recovery.state_loss import LOOK_S
 from kvstore.storage.ballot import NONE
@@ -21,7 +21,7 @@ from tests.simulation.trouble import commits_heard
 from tests.support.in_process_cluster import Cluster, Fate, Node, form_cluster, until
 from tests.support.memory_engine import MemoryFolder
 
-BARS = Bar.UNVERIFIED | Bar.RECOVERING
+BARS = HealthFlag.UNVERIFIED | HealthFlag.RECOVERING
 LONG_S = 5.0
 
 
@@ -75,18 +75,20 @@ def test_a_contradiction_counts_however_late() -> None:
 
 def test_one_that_lost_its_memory_has_no_word_about_others() -> None:
     asking = verification()
-    assert asking.answered(1, remembered(101), Bar.RECOVERING) is Standing.UNVERIFIED
-    assert asking.answered(1, None, Bar.RECOVERING) is Standing.UNVERIFIED
+    assert asking.answered(1, remembered(101), HealthFlag.RECOVERING) is Standing.UNVERIFIED
+    assert asking.answered(1, None, HealthFlag.RECOVERING) is Standing.UNVERIFIED
     assert asking.answered(2, None) is Standing.WHOLE
-    assert asking.answered(1, remembered(1, "another's"), Bar.RECOVERING) is Standing.WHOLE
+    assert asking.answered(1, remembered(1, "another's"), HealthFlag.RECOVERING) is Standing.WHOLE
 
 
 def test_one_that_may_have_gone_back_in_time_is_believed_once_it_is_whole() -> None:
     asking = verification()
-    assert asking.answered(1, remembered(101), Bar.UNVERIFIED) is Standing.UNVERIFIED
+    assert asking.answered(1, remembered(101), HealthFlag.UNVERIFIED) is Standing.UNVERIFIED
     assert "n1" in asking.question
     assert asking.answered(1, remembered(101)) is Standing.LOST
-    assert verification().answered(1, remembered(100), Bar.UNVERIFIED) is Standing.WHOLE, "a cluster starts as one"
+    assert verification().answered(1, remembered(100), HealthFlag.UNVERIFIED) is Standing.WHOLE, (
+        "a cluster starts as one"
+    )
 
 
 def test_nothing_from_one_that_may_forget_the_question_is_no_answer() -> None:
@@ -276,7 +278,7 @@ async def test_a_node_that_nobody_has_answered_refuses_everything() -> None:
     await cluster.put(0, key, b"value")
     node = await restart_alone(cluster, 2)
     await asyncio.sleep(LONG_S)
-    assert node.fitness.bars == Bar.UNVERIFIED
+    assert node.fitness.bars == HealthFlag.UNVERIFIED
     assert "Not heard yet: n0, n1" in node.fitness.reasons[0]
     ballot = node.ballots.tick()
     for request in (
@@ -285,7 +287,7 @@ async def test_a_node_that_nobody_has_answered_refuses_everything() -> None:
         Accept(key, Record(ballot, ballot, False, b"x"), NONE),
         Forward(key, SETTLE, 2, 5000),
     ):
-        assert isinstance(await cluster.ask(2, request), Unfit), request  # type: ignore[arg-type]
+        assert isinstance(await cluster.ask(2, request), Unhealthy), request  # type: ignore[arg-type]
     for level in (Level.STRONG, Level.EVENTUAL):
         read = await cluster.get(2, key, level=level)
         assert isinstance(read, Found), level
@@ -338,7 +340,7 @@ async def test_what_an_unverified_run_commits_does_not_hide_that_the_folder_is_o
     node = await cluster.begin(2, old)
     assert node.recollection.verification.standing is Standing.UNVERIFIED
     cluster.network.heal()
-    await until(lambda: node.fitness.bars & Bar.RECOVERING)
+    await until(lambda: node.fitness.bars & HealthFlag.RECOVERING)
 
 
 async def test_a_contradiction_that_comes_after_the_majority_bars_the_node_at_once() -> None:
@@ -354,7 +356,7 @@ async def test_a_contradiction_that_comes_after_the_majority_bars_the_node_at_on
     node = await cluster.begin(4, old)
     await settled(node)
     cluster.network.rejoin(2)
-    await until(lambda: node.fitness.bars & Bar.RECOVERING)
+    await until(lambda: node.fitness.bars & HealthFlag.RECOVERING)
     assert "n2 remembers 10000 transactions" in " ".join(node.fitness.reasons)
     cluster.network.rejoin(3)
     await settled(node)
@@ -369,7 +371,7 @@ async def test_who_lost_its_memory_does_not_overwrite_what_is_remembered_of_it()
     cluster.network.cut_off(1)  # a recovery needs both
     node = await cluster.begin(2)
     await asyncio.sleep(LONG_S)
-    assert node.fitness.bars == Bar.RECOVERING
+    assert node.fitness.bars == HealthFlag.RECOVERING
     told = cluster.nodes[0].recollection.peers.tell(2, boot + 1)
     assert told is not None
     assert told.commit_sequence >= sequence
@@ -385,7 +387,7 @@ async def test_two_processes_on_copies_of_one_folder_are_noticed() -> None:
     await cluster.add(2, folder=copy)
     await cluster.nodes[2].load()
     await cluster.nodes[2].start()
-    await until(lambda: first.fitness.bars & Bar.RECOVERING)
+    await until(lambda: first.fitness.bars & HealthFlag.RECOVERING)
     assert "another process works as this member" in " ".join(first.fitness.reasons)
 
 
@@ -451,7 +453,7 @@ async def test_a_folder_that_is_lost_at_once_is_noticed_by_one_that_was_killed_a
     await killed(cluster, 2)
     await cluster.begin(1, await killed(cluster, 1))
     node = await cluster.begin(2)
-    await until(lambda: node.fitness.bars & Bar.RECOVERING)
+    await until(lambda: node.fitness.bars & HealthFlag.RECOVERING)
     assert "n1 remembers this member with another folder" in node.fitness.reasons[0]
     cluster.network.rejoin(0)
     await settled(node)
@@ -470,7 +472,7 @@ async def test_the_question_is_answered_once_it_is_on_disk_who_asked() -> None:
         await node.load()
         await node.start()
     await asyncio.sleep(LONG_S)
-    assert cluster.nodes[1].fitness.bars == Bar.UNVERIFIED
+    assert cluster.nodes[1].fitness.bars == HealthFlag.UNVERIFIED
     assert "Not heard yet: n0" in cluster.nodes[1].fitness.reasons[0]
     cluster.nodes[0].disk.set()
     for node in cluster.nodes:
@@ -484,7 +486,7 @@ async def test_whoever_forgot_its_peers_is_whole_only_once_it_knows_them_again()
     cluster.network.treat(Fate.SILENT, Heartbeat, source=1, target=2)
     node = await cluster.begin(2)
     await asyncio.sleep(LONG_S)
-    assert node.fitness.bars == Bar.RECOVERING
+    assert node.fitness.bars == HealthFlag.RECOVERING
     assert "for word of n1" in node.fitness.reasons[0]
     cluster.network.heal()
     await settled(node)
@@ -492,7 +494,7 @@ async def test_whoever_forgot_its_peers_is_whole_only_once_it_knows_them_again()
     await killed(cluster, 1)
     await cluster.begin(2, await killed(cluster, 2))
     lost = await cluster.begin(1)
-    await until(lambda: lost.fitness.bars & Bar.RECOVERING)
+    await until(lambda: lost.fitness.bars & HealthFlag.RECOVERING)
 
 
 async def test_the_answer_to_a_beat_from_before_a_recovery_says_nothing_of_the_run_after_it() -> None:
@@ -506,4 +508,4 @@ async def test_the_answer_to_a_beat_from_before_a_recovery_says_nothing_of_the_r
     node.recollection.answered(0, superseded, node.clock.monotonic_s(), before)
     assert not node.fitness.bars
     node.recollection.answered(0, superseded, node.clock.monotonic_s(), node.recollection.boot)
-    assert node.fitness.bars & Bar.RECOVERING
+    assert node.fitness.bars & HealthFlag.RECOVERING

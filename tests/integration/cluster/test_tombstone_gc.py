@@ -12,7 +12,7 @@ import pytest
 from kvstore.cluster.model.changes import Merge
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import Found, Written
-from kvstore.cluster.protocol.messages import Accept, Accepted, Forward, Forwarded, Prepare, Refused, Settled, Unfit
+from kvstore.cluster.protocol.messages import Accept, Accepted, Forward, Forwarded, Prepare, Refused, Settled, Unhealthy
 from kvstore.cluster.protocol.repair_messages import Confirm, Gate, Gated, Purge, Purged
 from kvstore.cluster.repair.tombstone_gc.collector import PASS_S, PURGE_AFTER_S
 from kvstore.cluster.repair.tombstone_gc.safe_watermark import DEADLINE_S, shortest_purge_after_s
@@ -381,7 +381,7 @@ async def test_a_write_as_old_as_a_gate_breaks_it() -> None:
     answer = await cluster.ask(1, Confirm(partition, floor))
     assert isinstance(answer, Gated)
     assert not answer.is_clear
-    assert isinstance(await cluster.ask(1, Purge(partition, floor)), Unfit)
+    assert isinstance(await cluster.ask(1, Purge(partition, floor)), Unhealthy)
 
 
 async def test_a_newer_write_breaks_nothing() -> None:
@@ -439,7 +439,7 @@ async def test_a_purge_that_comes_twice_does_nothing_the_second_time() -> None:
     partition = partition_of(cluster, key)
     floor = await sealed(cluster, key)
     assert isinstance(await cluster.ask(1, Purge(partition, floor)), Purged)
-    assert isinstance(await cluster.ask(1, Purge(partition, floor)), Unfit)
+    assert isinstance(await cluster.ask(1, Purge(partition, floor)), Unhealthy)
     assert early < floor
 
 
@@ -464,7 +464,7 @@ async def test_a_member_that_restarts_has_lost_its_gate_and_its_right_to_purge()
     folder = await cluster.end(1)
     node = await cluster.begin(1, folder)
     await until(lambda: not node.fitness.bars)
-    assert isinstance(await cluster.ask(1, Purge(partition, floor)), Unfit)
+    assert isinstance(await cluster.ask(1, Purge(partition, floor)), Unhealthy)
     answer = await cluster.ask(1, Confirm(partition, floor))
     assert isinstance(answer, Gated)
     assert not answer.is_clear
@@ -519,7 +519,7 @@ async def test_a_floor_ahead_of_the_clock_is_none() -> None:
     cluster = await form_cluster()
     ahead = ballot_of(cluster.nodes[1].ballots.now_ms() + 10_000, 0, 0)
     for request in (Gate(0, ahead), Confirm(0, ahead), Purge(0, ahead), Gate(99, old_floor(cluster))):
-        assert isinstance(await cluster.ask(1, request), Unfit)
+        assert isinstance(await cluster.ask(1, request), Unhealthy)
 
 
 def test_a_deletion_is_never_purged_while_a_request_of_its_time_may_run() -> None:
@@ -587,7 +587,7 @@ async def test_what_a_recovery_puts_in_ends_the_right_to_purge() -> None:
     floor = await sealed(cluster, b"key")
     node = cluster.nodes[1]
     await node.replica.relearning.restore({b"key": None}, node.ballots.tick())
-    assert isinstance(await cluster.ask(1, Purge(partition_of(cluster, b"key"), floor)), Unfit)
+    assert isinstance(await cluster.ask(1, Purge(partition_of(cluster, b"key"), floor)), Unhealthy)
 
 
 async def test_a_damaged_record_holds_a_floor_back() -> None:

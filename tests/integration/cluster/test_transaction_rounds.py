@@ -10,7 +10,7 @@ from kvstore.cluster.coordination.driver import SWEEP_S
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.operations import Edit, Set
 from kvstore.cluster.model.requests import Found
-from kvstore.cluster.protocol.intents import Decide, Unlock
+from kvstore.cluster.protocol.intents import CommitOrAbort, ResolveIntent
 from kvstore.cluster.protocol.messages import REQUEST_LOG_PROTOCOL, Accept, AcceptMany, DigestRead, PrepareMany, Read
 from kvstore.cluster.transactions.outcomes import Ended, Once, TransactionRequest
 from kvstore.storage.ballot import NONE
@@ -74,7 +74,7 @@ async def test_while_an_older_node_runs_it_responds_after_the_unlock() -> None:
 @pytest.mark.parametrize(("level", "needed"), [(Level.WEAK, 1), (Level.WEAK, 2), (Level.EVENTUAL, 1)])
 async def test_a_weak_read_shows_a_committed_value_before_the_unlock(level: Level, needed: int) -> None:
     cluster, keys = await with_two_keys()
-    hold_back(cluster, Unlock)
+    hold_back(cluster, ResolveIntent)
     assert isinstance(await write_new(cluster, keys), Ended)
     assert all(is_intent(node.replica.peek(key).record) for node in cluster.nodes for key in keys)
     found = await asyncio.gather(*(cluster.get(2, key, level=level, needed=needed) for key in keys))
@@ -83,7 +83,7 @@ async def test_a_weak_read_shows_a_committed_value_before_the_unlock(level: Leve
 
 async def test_a_weak_read_shows_the_old_value_until_the_transaction_commits() -> None:
     cluster, keys = await with_two_keys()
-    held = hold_back(cluster, Decide)
+    held = hold_back(cluster, CommitOrAbort)
     writing = asyncio.ensure_future(write_new(cluster, keys))
     await until(lambda: held)
     found = await cluster.get(2, keys[0], level=Level.WEAK)
@@ -94,7 +94,7 @@ async def test_a_weak_read_shows_the_old_value_until_the_transaction_commits() -
 
 async def test_a_slow_weak_read_does_not_look_for_a_verdict_beyond_its_timeout() -> None:
     cluster, keys = await with_two_keys()
-    hold_back(cluster, Unlock)
+    hold_back(cluster, ResolveIntent)
     await write_new(cluster, keys)
     cluster.network.treat(Fate.DELIVERED, Read, answer_after_s=0.07)
     now_s = asyncio.get_running_loop().time

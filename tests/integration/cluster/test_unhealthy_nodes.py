@@ -12,11 +12,11 @@ from structlog.testing import capture_logs
 
 from kvstore.cluster.coordination.writing.primary_handoff import PASSES_MAX
 from kvstore.cluster.membership.failure_detector import HEARTBEAT_INTERVAL_S
-from kvstore.cluster.membership.health import Bar
+from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.model.changes import SETTLE, Put
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.locks.outcomes import LockGranted, LockReleased
-from kvstore.cluster.model.requests import Condition, ConditionKind, Found, NoRoom, Unavailable, Unknown, Written
+from kvstore.cluster.model.requests import Condition, ConditionKind, Found, NoDiskSpace, Unavailable, Unknown, Written
 from kvstore.cluster.monitors.disk import ENOUGH, INTERVAL_S, RESERVE_BYTES
 from kvstore.cluster.node import ClusterNode
 from kvstore.cluster.protocol.messages import (
@@ -28,7 +28,7 @@ from kvstore.cluster.protocol.messages import (
     Held,
     Prepare,
     Read,
-    Unfit,
+    Unhealthy,
 )
 from kvstore.cluster.runtime.ballot_clock import AHEAD_MS_MAX
 from kvstore.storage.ballot import NONE, ballot_of
@@ -150,7 +150,7 @@ async def test_a_node_that_hears_nobody_is_not_barred() -> None:
     cluster.network.treat(Fate.UNSENT, target=1)
     cluster.network.treat(Fate.UNSENT, target=2)
     await soon()
-    assert all(not node.fitness.bars & Bar.BAD_CLOCK for node in cluster.nodes)
+    assert all(not node.fitness.bars & HealthFlag.BAD_CLOCK for node in cluster.nodes)
 
 
 async def test_peers_refuse_a_node_that_does_not_know_that_its_clock_is_off() -> None:
@@ -176,7 +176,7 @@ async def test_peers_refuse_a_node_that_does_not_know_that_its_clock_is_off() ->
     ballot = bad.ballots.tick()
     record = Record(ballot, ballot, True, b"refused")
     for request in (Prepare(key, ballot), Accept(key, record, NONE), Forward(key, Put(b"refused", ""), 2, 500)):
-        assert isinstance(await sent(bad, 1, request), Unfit)
+        assert isinstance(await sent(bad, 1, request), Unhealthy)
     for harmless in (Read(key, True), Forward(key, SETTLE, 2, 500), Heartbeat(bad.clock.wall_ms(), 0, 0, 0)):
         assert isinstance(await sent(bad, 1, harmless), harmless.grant)
     bad.clock.wall_step_ms = 0
@@ -311,7 +311,7 @@ async def test_a_ballot_from_beyond_a_year_is_taken_by_nobody() -> None:
     cluster = await form_cluster()
     record = afar(b"never", weak=True, ahead_ms=AHEAD_MS_MAX + 86_400_000)
     for slot in range(3):
-        assert isinstance(await cluster.ask(slot, Accept(KEY, record, NONE)), Unfit)
+        assert isinstance(await cluster.ask(slot, Accept(KEY, record, NONE)), Unhealthy)
     written = await cluster.put(0, KEY, b"now", level=Level.WEAK, needed=3)
     assert isinstance(written, Written)
     assert written.version < ballot_of(WALL_START_MS + HOUR_MS, 0, 0)
@@ -325,7 +325,7 @@ async def test_what_was_acknowledged_with_a_wrong_clock_before_anybody_could_tel
     assert isinstance(acknowledged, Written)
     cluster.network.heal()
     await soon()
-    assert cluster.nodes[0].fitness.bars == Bar.BAD_CLOCK
+    assert cluster.nodes[0].fitness.bars == HealthFlag.BAD_CLOCK
     read = await cluster.get(2, KEY, level=level, needed=2)
     assert isinstance(read, Found)
     cluster.nodes[0].clock.wall_step_ms = 0
@@ -364,14 +364,14 @@ async def test_a_node_with_a_full_disk_reads_and_does_not_write() -> None:
     async with full(cluster, 0):
         for level in LEVELS:
             refused = await cluster.put(0, KEY, b"refused", level=level)
-            assert isinstance(refused, NoRoom)
+            assert isinstance(refused, NoDiskSpace)
             assert "is full" in refused.reason
             read = await cluster.get(0, KEY, level=level)
             assert isinstance(read, Found)
             assert read.record is not None
             assert read.record.value == b"before"
         ballot = cluster.nodes[0].ballots.tick()
-        assert isinstance(await cluster.ask(0, Accept(KEY, Record(ballot, ballot, True, b"refused"), NONE)), Unfit)
+        assert isinstance(await cluster.ask(0, Accept(KEY, Record(ballot, ballot, True, b"refused"), NONE)), Unhealthy)
         for at, level in ((1, Level.STRONG), (2, Level.WEAK), (1, Level.EVENTUAL)):
             for key in (KEY, cluster.key_led_by(0), cluster.key_led_by(1)):
                 written = await cluster.put(at, key, b"through others", level=level, needed=2)
@@ -479,7 +479,7 @@ async def test_a_disk_at_the_edge_does_not_flap() -> None:
     async with full(cluster, 0):
         node.engine.folder.bytes_free = int(RESERVE_BYTES * ENOUGH) - 1
         await asyncio.sleep(2 * INTERVAL_S)
-        assert node.fitness.bars == Bar.READ_ONLY
+        assert node.fitness.bars == HealthFlag.READ_ONLY
         node.engine.folder.bytes_free = int(RESERVE_BYTES * ENOUGH)
         await asyncio.sleep(2 * INTERVAL_S)
         assert not node.fitness.bars
@@ -498,7 +498,7 @@ async def test_a_small_disk_keeps_a_twentieth() -> None:
     assert not node.fitness.bars
     node.engine.folder.bytes_free = total // 20 - 1
     await asyncio.sleep(2 * INTERVAL_S)
-    assert node.fitness.bars == Bar.READ_ONLY
+    assert node.fitness.bars == HealthFlag.READ_ONLY
 
 
 @pytest.mark.parametrize("reserve_bytes", [RESERVE_BYTES, 0])
@@ -512,8 +512,8 @@ async def test_a_disk_without_any_room_ends_nothing(reserve_bytes: int) -> None:
     written = asyncio.ensure_future(cluster.put(1, KEY, b"during", needed=3))
     await asyncio.sleep(4 * INTERVAL_S)
     assert not written.done()
-    assert cluster.nodes[0].fitness.bars == Bar.READ_ONLY | Bar.STUCK
-    assert isinstance(await cluster.put(0, KEY, None), NoRoom), "it could only wait"
+    assert cluster.nodes[0].fitness.bars == HealthFlag.READ_ONLY | HealthFlag.STUCK
+    assert isinstance(await cluster.put(0, KEY, None), NoDiskSpace), "it could only wait"
     assert cluster.values_on_disk(KEY) == [b"before", b"during", b"during"]
     folder.bytes_free = folder.bytes_total
     outcome = await written

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 
 import pytest
 
-from kvstore.cluster.membership.health import Bar
+from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import Found, Unavailable, Unknown, WriteOutcome, WriteRequest, Written
 from kvstore.cluster.protocol.messages import Accept, AcceptMany, Prepare
@@ -248,7 +248,7 @@ async def test_where_too_few_are_left_at_the_end_of_the_turn_nothing_is_sent(is_
     cluster.network.cut_off(1)
     cluster.network.cut_off(2)
     if not is_own_left:
-        node.fitness.bar(Bar.UNVERIFIED, "for the test")
+        node.fitness.bar(HealthFlag.UNVERIFIED, "for the test")
     await asyncio.sleep(TURN_S)
     assert told == [Unavailable(2, int(is_own_left), ("n0",) if is_own_left else ())]
     await asyncio.sleep(1)

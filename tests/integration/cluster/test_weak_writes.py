@@ -7,7 +7,7 @@ from functools import partial
 
 import pytest
 
-from kvstore.cluster.coordination.driver import BACKOFF_S_MAX, PATIENCE_S, Context, OnOutcome
+from kvstore.cluster.coordination.driver import BACKOFF_S_MAX, SLOW_REPLICA_S, OnOutcome, ProtocolContext
 from kvstore.cluster.model.changes import RENEW
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import Overloaded, Unavailable, Unknown, Written
@@ -68,10 +68,10 @@ async def test_a_weak_write_goes_on_past_one_paused_replica(level: Level) -> Non
     began_s = asyncio.get_running_loop().time()
     outcome = await cluster.put(0, key, b"weak", level=level)
     assert isinstance(outcome, Written)
-    assert asyncio.get_running_loop().time() - began_s < 5 * PATIENCE_S
+    assert asyncio.get_running_loop().time() - began_s < 5 * SLOW_REPLICA_S
 
 
-@pytest.mark.parametrize("answer_after_s", [0.8 * PATIENCE_S, 3 * PATIENCE_S])
+@pytest.mark.parametrize("answer_after_s", [0.8 * SLOW_REPLICA_S, 3 * SLOW_REPLICA_S])
 async def test_a_weak_write_hears_replicas_that_are_slower_than_its_patience(answer_after_s: float) -> None:
     """Patience left over from one round ended the next, and a round that was given up never heard its answers.
 
@@ -119,7 +119,7 @@ async def test_a_write_renews_its_key_once_at_a_time() -> None:
 class Renewals:
     """Counts the renewals that a node asks for."""
 
-    def __init__(self, context: Context) -> None:
+    def __init__(self, context: ProtocolContext) -> None:
         self.begun = self.under_way = self.most_at_once = 0
         self._hand_over = context.submit
         context.submit = self.hand_over

@@ -29,9 +29,9 @@ from kvstore.cluster.protocol.acceptor import Acceptor
 from kvstore.cluster.protocol.messages import Accept, Change, Held, Prepare, Read, Refused, WrongEpoch
 from kvstore.cluster.protocol.prepared import PreparedBallots
 from kvstore.cluster.protocol.proposer import Chosen, Proposer, Refuted, accept_after_promises
-from kvstore.cluster.protocol.quorum import Quorum, Verdict, Votes, quorum_of
+from kvstore.cluster.protocol.quorum import Quorum, VoteResult, Votes, quorum_of
 from kvstore.cluster.protocol.reader import Agreed, StrongRead
-from kvstore.cluster.protocol.steps import Answers, Ask, Pause
+from kvstore.cluster.protocol.steps import Pause, Replies, SendRequest
 from kvstore.storage.ballot import NONE, SLOT_BITS
 from kvstore.storage.record import Record, ReplicaState
 from tests.simulation.protocol.linearizable import Call
@@ -99,7 +99,7 @@ class Listing:
     grant = ReplicaState
 
 
-class AskOneSet(Ask, frozen=True):
+class AskOneSet(SendRequest, frozen=True):
     """Its answers count one each, whatever moves."""
 
 
@@ -111,9 +111,9 @@ class Talk:
     topology: Topology
     steps: Steps
     call: Call
-    ask: Ask | None = None
+    ask: SendRequest | None = None
     quorum: Quorum | None = None
-    answers: Answers = field(default_factory=list)
+    answers: Replies = field(default_factory=list)
 
 
 class Node:
@@ -217,7 +217,7 @@ class MovingWorld:
         self.streamed.add(topology.epoch)
         return "ok", None
 
-    def _copy(self, states: list[ReplicaState], new: tuple[int, ...]) -> Generator[Ask, Answers, bool]:
+    def _copy(self, states: list[ReplicaState], new: tuple[int, ...]) -> Generator[SendRequest, Replies, bool]:
         """Whether a majority of the new set has taken what these agree on."""
         record = states[0].record
         promised = max(state.promised for state in states) if self.rules.streams_promises else NONE
@@ -293,7 +293,7 @@ class MovingWorld:
         outcome, record = yield from self._change(node, topology, RENEW)
         return ("ok" if outcome == "conflict" else "fail"), record
 
-    def _attempts(self, node: int, steps: Generator[Any, Any, Any]) -> Generator[Ask, Answers, Any]:
+    def _attempts(self, node: int, steps: Generator[Any, Any, Any]) -> Generator[SendRequest, Replies, Any]:
         """Runs steps, but gives up (None) after a few pauses, as a deadline would."""
         answers = None
         attempts = 0
@@ -317,9 +317,9 @@ class MovingWorld:
         self._advance(talk, None)
         return talk
 
-    def _advance(self, talk: Talk, answers: Answers | None) -> None:
+    def _advance(self, talk: Talk, answers: Replies | None) -> None:
         try:
-            ask: Ask = talk.steps.send(answers)
+            ask: SendRequest = talk.steps.send(answers)
         except StopIteration as end:
             self._end(talk, *end.value)
             return
@@ -369,14 +369,14 @@ class MovingWorld:
         node.state = decision.state
         return decision.reply
 
-    def _answer(self, talk: Talk, ask: Ask, slot: int, answer: Any) -> None:
+    def _answer(self, talk: Talk, ask: SendRequest, slot: int, answer: Any) -> None:
         if isinstance(answer, WrongEpoch):
             self._enter(talk.node, self.topologies[answer.epoch])
         if talk.ask is not ask or talk.quorum is None:
             return
         if answer is not None:
             talk.answers.append((slot, answer))
-        if talk.quorum.add(type(answer) is ask.request.grant, slot) is Verdict.PENDING:
+        if talk.quorum.add(type(answer) is ask.request.grant, slot) is VoteResult.PENDING:
             return
         talk.quorum = None
         if self.random.random() < self.options.crash:

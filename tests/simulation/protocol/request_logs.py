@@ -24,7 +24,7 @@ from kvstore.cluster.model.operations import Add, Edit, Edited, Set
 from kvstore.cluster.model.requests import Condition, ConditionKind, Written
 from kvstore.cluster.protocol import retries
 from kvstore.cluster.protocol.acceptor import Acceptor, newest
-from kvstore.cluster.protocol.messages import Accept, Held, Lost, Prepare, Read
+from kvstore.cluster.protocol.messages import Accept, Held, NoReply, Prepare, Read
 from kvstore.cluster.protocol.prepared import PreparedBallots
 from kvstore.cluster.protocol.proposer import Proposer, Uncertain, accept_after_promises, straight_accept
 from kvstore.cluster.protocol.steps import Pause
@@ -322,7 +322,7 @@ class World:
             self.delayed.append((slot, ask.request))
             if self.random.random() < 0.5:  # Only the response is lost, and the request may arrive once more.
                 self.nodes[slot].handle(ask.request)
-            sender.on_answer(ask, slot, Lost(sent=True))
+            sender.on_answer(ask, slot, NoReply(sent=True))
 
     def _deliver_late(self):
         if self.delayed:
@@ -388,6 +388,6 @@ class World:
             raise Violation(f"{request} got {outcome}, but what took effect is {truth}")
         if type(outcome) is Edited:
             expected = b"%d" % (int(truth.replaced or 0) + 1) if type(change.action) is Add else truth.replaced
-            if (outcome.told and outcome.told.value) != expected:
+            if (outcome.returned_value and outcome.returned_value.value) != expected:
                 raise Violation(f"{request} got {outcome}, but its true result is {expected!r}")
         self.counts["replays"] += truth.attempt is not attempt

@@ -14,11 +14,11 @@ import msgspec
 
 from kvstore.cluster.model.changes import SETTLE
 from kvstore.cluster.protocol.acceptor import newest
-from kvstore.cluster.protocol.messages import Answer, Held, Outcome, Read, Request, Unfit
+from kvstore.cluster.protocol.messages import Held, Outcome, PeerResult, Read, Request, Unhealthy
 from kvstore.cluster.protocol.prepared import PreparedBallots
 from kvstore.cluster.protocol.proposer import Refuted
 from kvstore.cluster.protocol.repair_messages import Inventoried, Inventory, PromiseRaised, RaisePromise
-from kvstore.cluster.protocol.steps import Answers, Ask, Pause, Propose
+from kvstore.cluster.protocol.steps import Pause, Propose, Replies, SendRequest
 from kvstore.cluster.recovery.plan import Copy, compare, copies_of
 from kvstore.storage.ballot import NONE, SLOT_BITS
 from kvstore.storage.engine import Row
@@ -27,7 +27,7 @@ from kvstore.storage.record import Record, ReplicaState
 from tests.simulation.protocol.linearizable import Call
 from tests.simulation.protocol.world import KEY, MAJORITY, REPLICAS, Conversation, Options, Replica, Rules, World
 
-Steps = Generator[Ask, Answers, tuple[str, Any]]
+Steps = Generator[SendRequest, Replies, tuple[str, Any]]
 
 
 class Recovery:
@@ -70,16 +70,18 @@ class Recovery:
         if decision.displaced is not None:
             self.replica.keep(decision.displaced)
 
-    def _all(self, request: Request, kind: type, slots: tuple[int, ...] = ()) -> Generator[Ask, Answers, list[Any]]:
+    def _all(
+        self, request: Request, kind: type, slots: tuple[int, ...] = ()
+    ) -> Generator[SendRequest, Replies, list[Any]]:
         """The answers of all of them, asked again until they come."""
         slots = slots or self.others
         while True:
-            answers = yield Ask(request, len(slots), slots)
+            answers = yield SendRequest(request, len(slots), slots)
             granted = [answer for _, answer in answers if type(answer) is kind]
             if len(granted) == len(slots):
                 return granted
 
-    def _settle(self, above: int) -> Generator[Ask, Answers, Record | None]:
+    def _settle(self, above: int) -> Generator[SendRequest, Replies, Record | None]:
         while True:
             steps = self.world.rules.proposer(
                 KEY,
@@ -88,7 +90,7 @@ class Recovery:
                 tick=lambda lower: self.world.tick(self.slot, max(lower, above)),
                 prepared=PreparedBallots(lambda _: None),
             ).run()
-            answers: Answers | None = None
+            answers: Replies | None = None
             for _ in range(20):
                 try:
                     step = steps.send(answers)  # type: ignore[arg-type]
@@ -141,7 +143,7 @@ class ListsBeforeThePromise(Recovery):
 class WitnessReplica(Replica):
     """A replica that also answers one that recovers, as a Witness does."""
 
-    def handle(self, request: Request, *more: Any) -> Answer:
+    def handle(self, request: Request, *more: Any) -> PeerResult:
         if isinstance(request, RaisePromise):
             self.state = ReplicaState(max(self.state.promised, request.ballot), self.state.record, self.state.floor)
             self.is_touched = True
@@ -187,7 +189,7 @@ class ForgetfulWorld(World):
         if kind in ("relay", "duplicate") and rest[0] == self.barred:
             return
         if kind == "request" and rest[2] == self.barred:
-            self.events.append(("answer", *rest[:3], Unfit("it recovers")))
+            self.events.append(("answer", *rest[:3], Unhealthy("it recovers")))
             return
         super()._deliver(event)
         for slot, replica in enumerate(self.replicas):
@@ -217,7 +219,7 @@ class ForgetfulWorld(World):
         )
         self._advance(talk, None)
 
-    def _advance(self, talk: Conversation, answers: Answers | None) -> None:
+    def _advance(self, talk: Conversation, answers: Replies | None) -> None:
         if answers is None and talk.node == self.barred and talk is not self.recovering:
             talk.steps.close()
             self._end(talk, "fail", None)  # a node that recovers proposes nothing

@@ -8,7 +8,7 @@ import pytest
 
 from kvstore.cluster.model.changes import Compute, Merge, Put, Settle, is_plain_put
 from kvstore.cluster.protocol.acceptor import Acceptor
-from kvstore.cluster.protocol.messages import Accept, Accepted, Answer, Change, Lost, Prepare
+from kvstore.cluster.protocol.messages import Accept, Accepted, Change, NoReply, PeerResult, Prepare
 from kvstore.cluster.protocol.prepared import Prepared, Summary, prepared_from, summary_of
 from kvstore.cluster.protocol.proposer import (
     Chosen,
@@ -18,7 +18,7 @@ from kvstore.cluster.protocol.proposer import (
     is_plain_promise,
     straight_accept,
 )
-from kvstore.cluster.protocol.steps import Ask
+from kvstore.cluster.protocol.steps import SendRequest
 from kvstore.storage.ballot import NONE, SLOT_BITS
 from kvstore.storage.record import Record
 from tests.simulation.protocol.test_random_schedules import PRESETS, holds
@@ -49,7 +49,7 @@ class Straight(Proposer):
         return (yield from self._send(accept, enough))
 
     def _send(self, accept: Accept, enough: int) -> Steps:
-        answers = yield Ask(accept, enough)
+        answers = yield SendRequest(accept, enough)
         took = [(slot, answer) for slot, answer in answers if isinstance(answer, Accepted)]
         if len(took) < self.majority:
             return (yield from self.carry_on(accept))
@@ -70,7 +70,7 @@ class First(Straight):
             return (yield from super().run())
         self.is_first = False
         ballot = self._tick(NONE)
-        answers = yield Ask(Prepare(self.key, ballot), self.majority, grants=_is_plain)
+        answers = yield SendRequest(Prepare(self.key, ballot), self.majority, grants=_is_plain)
         if sum(_is_plain(answer) for _, answer in answers) < self.majority:
             return (yield from super().run())
         assert isinstance(change, Put)
@@ -93,7 +93,7 @@ class Comparing(Straight):
         if not is_first or isinstance(self.change, Merge | Settle) or self.key in self._prepared._ballots:
             return (yield from super().run())
         ballot = self._tick(NONE)
-        answers = yield Ask(Prepare(self.key, ballot), self.majority, grants=_is_plain)
+        answers = yield SendRequest(Prepare(self.key, ballot), self.majority, grants=_is_plain)
         summaries = {slot: summary_of(answer.record, answer.floor) for slot, answer in answers if _is_plain(answer)}
         prepared = self.prepared_from(ballot, list(summaries.values()))
         if len(summaries) < self.majority or prepared is None:
@@ -110,8 +110,8 @@ class Comparing(Straight):
         return prepared_from(ballot, self._prepared.own_state(self.key), summaries)
 
 
-def _is_plain(answer: Answer) -> bool:
-    return not isinstance(answer, Lost) and is_plain_promise(answer)
+def _is_plain(answer: PeerResult) -> bool:
+    return not isinstance(answer, NoReply) and is_plain_promise(answer)
 
 
 class ComparesOneSummary(Comparing):

@@ -12,11 +12,11 @@ import pytest
 
 from kvstore.cluster.model.changes import Put, Settle
 from kvstore.cluster.protocol.acceptor import Acceptor, Decision
-from kvstore.cluster.protocol.messages import Accept, Accepted, Answer, Refused
+from kvstore.cluster.protocol.messages import Accept, Accepted, PeerResult, Refused
 from kvstore.cluster.protocol.prepared import Prepared, PreparedBallots
 from kvstore.cluster.protocol.proposer import Proposer, Refuted
 from kvstore.cluster.protocol.reader import Agreed, StrongRead, newest
-from kvstore.cluster.protocol.steps import Answers
+from kvstore.cluster.protocol.steps import Replies
 from kvstore.cluster.protocol.weak_write import WeakWrite
 from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record, ReplicaState
@@ -143,7 +143,7 @@ class DisplacedIsForgotten(Acceptor):
 
 
 class AllNackMeansNo(Proposer):
-    def note_failed_accept(self, answers: Answers) -> None:
+    def note_failed_accept(self, answers: Replies) -> None:
         super().note_failed_accept(answers)
         refusals = [answer for _, answer in answers if isinstance(answer, Refused)]
         if len(refusals) == len(answers) >= MAJORITY:
@@ -172,7 +172,7 @@ class MergeUnderAnOlderBallot(Proposer):
 
 
 class SupersededByAnything(WeakWrite):
-    def is_taken(self, answer: Answer) -> bool:
+    def is_taken(self, answer: PeerResult) -> bool:
         return super().is_taken(answer) or (isinstance(answer, Refused) and answer.origin >= self.record.origin)
 
 
@@ -194,7 +194,7 @@ class BallotIsUsedTwice(PreparedBallots):
 class FloorIsNotHeard(Proposer):
     """A proposer that takes the absence of a deleted key for one that never was."""
 
-    def _promises(self, answers: Answers) -> list[tuple[int, Record | None]]:
+    def _promises(self, answers: Replies) -> list[tuple[int, Record | None]]:
         promises = super()._promises(answers)
         self._floor = NONE
         return promises

@@ -6,13 +6,13 @@ import pytest
 from msgspec.structs import replace
 
 from kvstore.cluster.model.requests import ALWAYS
-from kvstore.cluster.protocol.intents import Attempt, Decide, Decision, Unlock
+from kvstore.cluster.protocol.intents import Attempt, CommitOrAbort, ResolveIntent, TxnRecord
 from kvstore.cluster.transactions import transaction, write_batcher
 from kvstore.cluster.transactions.transaction import Propose, Transaction
 from tests.simulation.protocol.transactions import World
 
-_record = Decision.record
-_decide = Decide.apply
+_record = TxnRecord.record
+_decide = CommitOrAbort.apply
 
 
 async def _confirm_nothing(self: Transaction) -> None:
@@ -25,7 +25,7 @@ async def _drop_read_locks(self: Transaction, in_order: bool) -> object:
 
     async def dropping(steps: list) -> list:
         outcomes = await propose(steps)
-        await propose([(key, Unlock(self.attempt)) for key, lock in steps if not lock.edits[-1].writes])
+        await propose([(key, ResolveIntent(self.attempt)) for key, lock in steps if not lock.edits[-1].writes])
         return outcomes
 
     self._propose = dropping
@@ -38,7 +38,7 @@ _lock_all = Transaction._lock_all
 
 
 async def _presume_abort(attempt: Attempt, key: bytes, propose: Propose) -> None:
-    await propose([(key, Unlock(attempt))])
+    await propose([(key, ResolveIntent(attempt))])
 
 
 async def _close_at_once(self: Transaction) -> None:
@@ -51,14 +51,18 @@ MISTAKES = {
     "the decision is closed before the late unlock": (Transaction, "finish", _close_at_once),
     "the decision is forgotten with its coordinator": (transaction, "resolve", _presume_abort),
     "the decision expires while it is needed": (
-        Decision,
+        TxnRecord,
         "record",
         lambda self, ballot: _record(replace(self, is_needed=False), ballot),
     ),
-    "a late prepare counts as committed": (Unlock, "commits", lambda self, intent: bool(self.committed)),
+    "a late prepare counts as committed": (ResolveIntent, "commits", lambda self, intent: bool(self.committed)),
     "a group goes over a verdict": (write_batcher, "EMPTY", ALWAYS),
-    "a commit may come at any time": (Decide, "is_too_late", lambda self, ballot: False),
-    "an abort is not noted": (Decide, "apply", lambda self, base, ballot: self.verdict and _decide(self, base, ballot)),
+    "a commit may come at any time": (CommitOrAbort, "is_too_late", lambda self, ballot: False),
+    "an abort is not noted": (
+        CommitOrAbort,
+        "apply",
+        lambda self, base, ballot: self.verdict and _decide(self, base, ballot),
+    ),
 }
 
 

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from kvstore.cluster.protocol.messages import Answer
+from kvstore.cluster.protocol.messages import PeerResult
 from kvstore.cluster.protocol.weak_write import Outrun, Taken, WeakWrite
 from kvstore.storage.ballot import NONE, SLOT_BITS
 from kvstore.storage.record import Record
@@ -87,7 +87,7 @@ def test_every_schedule_is_linearizable_and_converges(options: Options) -> None:
 class SilenceIsRefusal(WeakWrite):
     """Takes those that have not answered, and those that took it, for replicas without the write."""
 
-    def _accept(self, yielding: bool) -> Generator[Any, Any, list[tuple[int, Answer]]]:
+    def _accept(self, yielding: bool) -> Generator[Any, Any, list[tuple[int, PeerResult]]]:
         answers = yield from super()._accept(yielding)
         if any(self.is_from_afar(answer) for _, answer in answers):
             self.may_be_applied = False

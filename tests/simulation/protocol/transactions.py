@@ -18,7 +18,7 @@ from typing import Any
 from kvstore.cluster.model.changes import SETTLE
 from kvstore.cluster.model.operations import Append, Edit, Get
 from kvstore.cluster.model.requests import Unknown
-from kvstore.cluster.protocol.intents import Attempt, Close, TransactionStep, intent_of
+from kvstore.cluster.protocol.intents import AllowExpiry, Attempt, TransactionStep, intent_of
 from kvstore.cluster.protocol.messages import Settled
 from kvstore.cluster.transactions import transaction
 from kvstore.cluster.transactions.outcomes import Ended, Once, TransactionRequest
@@ -139,12 +139,16 @@ class World:
     async def coordinate(self, calls: list[Call], one: transaction.Transaction) -> None:
         ended = await one.run(in_order=self.random.random() < 0.5, may_unlock_later=self.random.random() < 0.7)
         for call in calls if isinstance(ended, Ended) else ():
-            seen = [(key, got.told.value) for key, got in zip(KEYS, ended.answer.results, strict=False) if got.told]
+            seen = [
+                (key, got.returned_value.value)
+                for key, got in zip(KEYS, ended.answer.results, strict=False)
+                if got.returned_value
+            ]
             call.seen, call.end = [*call.seen, *seen], min(call.end, self.tick())
         if one.must_finish:
             await one.finish()
         if one.may_close:
-            await propose([(one.attempt.register, Close(one.attempt.number))])
+            await propose([(one.attempt.register, AllowExpiry(one.attempt.number))])
 
     def go_on(self, work: Coroutine[Any, Any, Any], outcomes: list[Any] | None = None) -> None:
         try:

@@ -24,10 +24,10 @@ from kvstore.cluster.protocol.acceptor import Acceptor, Decision
 from kvstore.cluster.protocol.messages import (
     Accept,
     Accepted,
-    Answer,
     Change,
     Held,
     Outcome,
+    PeerResult,
     Prepare,
     Read,
     Refused,
@@ -36,9 +36,9 @@ from kvstore.cluster.protocol.messages import (
 )
 from kvstore.cluster.protocol.prepared import PreparedBallots
 from kvstore.cluster.protocol.proposer import Chosen, Proposer, Refuted, Uncertain
-from kvstore.cluster.protocol.quorum import Quorum, Verdict
+from kvstore.cluster.protocol.quorum import Quorum, VoteResult
 from kvstore.cluster.protocol.reader import Agreed, StrongRead
-from kvstore.cluster.protocol.steps import Answers, Ask, Pause, Propose
+from kvstore.cluster.protocol.steps import Pause, Propose, Replies, SendRequest
 from kvstore.cluster.protocol.weak_write import Taken, WeakWrite
 from kvstore.cluster.repair.tombstone_gc.safe_watermark import holds_back
 from kvstore.cluster.replica.barriers import Gates
@@ -115,7 +115,7 @@ class Replica:
         self.is_touched = False
         self.accepts: dict[tuple[int, int], Accept] = {}  # every one that ever came, by ballot and next ballot
 
-    def handle(self, request: Request, acceptor: Acceptor | None = None) -> Answer:
+    def handle(self, request: Request, acceptor: Acceptor | None = None) -> PeerResult:
         if isinstance(request, Read):
             return Held(self.state.record, False)
         assert isinstance(request, Prepare | Accept)
@@ -178,8 +178,8 @@ class Conversation:
     call: Call
     number: int = 0
     quorum: Quorum | None = None
-    grants: Callable[[Answer], bool] = bool
-    answers: Answers = field(default_factory=list)
+    grants: Callable[[PeerResult], bool] = bool
+    answers: Replies = field(default_factory=list)
     is_over: bool = False
 
 
@@ -464,7 +464,7 @@ class World:
         ballot = record.ballot if record is not None else NONE
         return tuple(f"n{i}" for i, replica in enumerate(self.replicas) if replica.state.ballot >= ballot)
 
-    def _absorb(self, node: int, answers: Answers) -> None:
+    def _absorb(self, node: int, answers: Replies) -> None:
         for _, answer in answers:
             if isinstance(answer, Refused):
                 self.tick(node, answer.highest)
@@ -568,11 +568,11 @@ class World:
 
     # -- the network -------------------------------------------------------------------------------------------
 
-    def _advance(self, talk: Conversation, answers: Answers | None) -> None:
+    def _advance(self, talk: Conversation, answers: Replies | None) -> None:
         if answers is None:
             self.talks.append(talk)
         try:
-            ask: Ask = talk.steps.send(answers)
+            ask: SendRequest = talk.steps.send(answers)
         except StopIteration as end:
             self._end(talk, *end.value)
             return
@@ -631,12 +631,12 @@ class World:
         else:
             self._answer(*rest)
 
-    def _answer(self, talk: Conversation, number: int, slot: int, answer: Answer | None) -> None:
+    def _answer(self, talk: Conversation, number: int, slot: int, answer: PeerResult | None) -> None:
         if talk.is_over or talk.number != number or talk.quorum is None:
             return
         if answer is not None:
             talk.answers.append((slot, answer))
-        if talk.quorum.add(answer is not None and talk.grants(answer)) is Verdict.PENDING:
+        if talk.quorum.add(answer is not None and talk.grants(answer)) is VoteResult.PENDING:
             return
         talk.quorum = None
         if self.random.random() < self.options.crash:

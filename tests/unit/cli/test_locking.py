@@ -18,7 +18,7 @@ from kvstore.cli.commands.lock.run import OWNER_BYTES_MAX, default_owner, enviro
 from kvstore.cli.common.child_process import CannotStart, descendants, refuse_what_is_missing
 from kvstore.cli.common.connect import with_store
 from kvstore.cli.common.errors import ExitCode, exit_code_of
-from kvstore.cli.common.global_options import Choices
+from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.key_requests import fence_of, is_meant_for_a_read
 from kvstore.values import Fence
 
@@ -78,13 +78,13 @@ def test_what_is_said_nearer_to_the_command_wins(
     endpoints_from: ParameterSource, file_from: ParameterSource, chosen: str | None
 ) -> None:
     file = None if file_from is DEFAULT else "app.db"
-    assert Choices(NODES, None, endpoints_from, file, file_from).chosen_file() == chosen
+    assert CliOptions(NODES, None, endpoints_from, file, file_from).chosen_file() == chosen
 
 
 @pytest.mark.parametrize(("source", "named"), [(ENVIRONMENT, "KVSTORE_FILE"), (LINE, "--file")])
 def test_nodes_and_a_file_in_the_same_place_are_refused(source: ParameterSource, named: str) -> None:
     with pytest.raises(click.UsageError, match=named):
-        Choices(NODES, None, source, "app.db", source).chosen_file()
+        CliOptions(NODES, None, source, "app.db", source).chosen_file()
 
 
 def test_a_bad_address_is_a_usage_error() -> None:
@@ -92,7 +92,7 @@ def test_a_bad_address_is_a_usage_error() -> None:
         raise AssertionError("there is no store")
 
     with pytest.raises(click.UsageError, match="--endpoints"):
-        with_store(Choices(("ftp://x",), None), never)
+        with_store(CliOptions(("ftp://x",), None), never)
 
 
 # -- fences in the environment --------------------------------------------------------------------------------------
@@ -162,7 +162,7 @@ def test_the_command_finds_lock_fence_and_nodes_and_none_of_our_own_options() ->
         "KVSTORE_FILE": "app.db",
         "KVSTORE_TIMEOUT": "2s",
     }
-    assert environment_of(ours, Choices(NODES, None), "report", 42) == {
+    assert environment_of(ours, CliOptions(NODES, None), "report", 42) == {
         "PATH": "/bin",
         "KVSTORE_TIMEOUT": "2s",
         "KVSTORE_LOCK": "report",
@@ -172,7 +172,7 @@ def test_the_command_finds_lock_fence_and_nodes_and_none_of_our_own_options() ->
 
 
 def test_the_command_finds_the_file_wherever_it_goes() -> None:
-    choices = Choices(NODES, None, DEFAULT, "app.db", LINE)
+    choices = CliOptions(NODES, None, DEFAULT, "app.db", LINE)
     found = environment_of({"KVSTORE_ENDPOINTS": "x"}, choices, "report", 42)
     assert found["KVSTORE_FILE"] == os.path.abspath("app.db")
     assert "KVSTORE_ENDPOINTS" not in found
@@ -180,7 +180,7 @@ def test_the_command_finds_the_file_wherever_it_goes() -> None:
 
 def test_several_holders_have_no_fence() -> None:
     """The fence of the later one would shut out the earlier, who holds the lock as rightly."""
-    found = environment_of({"KVSTORE_FENCE": "3"}, Choices(NODES, None), "l", None)
+    found = environment_of({"KVSTORE_FENCE": "3"}, CliOptions(NODES, None), "l", None)
     assert found["KVSTORE_LOCK"] == "l"
     assert "KVSTORE_FENCE" not in found
 
@@ -266,7 +266,7 @@ def test_descendants_are_all_that_run_below() -> None:
     ],
 )
 def test_a_token_may_begin_with_a_dash(arguments: list[str], name: str, token: str) -> None:
-    context = click.Context(release_command, obj=Choices(NODES, None))
+    context = click.Context(release_command, obj=CliOptions(NODES, None))
     release_command.parse_args(context, arguments)
     assert (context.params["name"], context.params["token"]) == (name, token)
 
@@ -274,4 +274,4 @@ def test_a_token_may_begin_with_a_dash(arguments: list[str], name: str, token: s
 @pytest.mark.parametrize("arguments", [["l"], ["l", "--tiemout", "2s", "x"], ["l", "-x", "t"]])
 def test_a_wrong_option_is_still_told(arguments: list[str]) -> None:
     with pytest.raises(click.UsageError):
-        release_command.parse_args(click.Context(release_command, obj=Choices(NODES, None)), arguments)
+        release_command.parse_args(click.Context(release_command, obj=CliOptions(NODES, None)), arguments)

@@ -26,7 +26,7 @@ from kvstore.cluster.model.requests import (
     Condition,
     Conflict,
     Found,
-    NoRoom,
+    NoDiskSpace,
     ReadRequest,
     Unavailable,
     Unknown,
@@ -43,7 +43,7 @@ from kvstore.server.http import sessions
 from kvstore.server.http.backend import outcome_of
 from kvstore.server.http.bodies import refuse_encoding, stored_type
 from kvstore.server.http.conditions import NEVER, Preconditions, fence_of, narrowed, turn_of, write_condition
-from kvstore.server.http.dispatch import Visit
+from kvstore.server.http.dispatch import RequestContext
 from kvstore.server.http.idempotency import atomic_writes, batches
 from kvstore.server.http.responses import READ_FIRST, REPLAYED, Answer, Problem, json_answer, problem_of, receipt
 from kvstore.storage.ballot import version_text
@@ -53,41 +53,41 @@ Members = dict[str, Any]
 _OPERATIONS = {Set: b"set", Add: b"add", Append: b"append", Touch: b"touch"}
 
 
-async def incr(visit: Visit) -> Answer:
+async def incr(visit: RequestContext) -> Answer:
     """POST."""
     if await visit.read(visit.service.value_bytes_max):
         raise bad("body", "an increment has none; write how much to add as ?by=5")
     return await write(visit, validation.addition(visit.choice.by, visit.choice.min, visit.choice.max))
 
 
-async def append(visit: Visit) -> Answer:
+async def append(visit: RequestContext) -> Answer:
     """POST."""
     return await write(visit, Append(*await _value(visit), visit.service.value_bytes_max))
 
 
-async def touch(visit: Visit) -> Answer:
+async def touch(visit: RequestContext) -> Answer:
     """POST."""
     await visit.read(0)
     return await write(visit, Touch())
 
 
-async def getset(visit: Visit) -> Answer:
+async def getset(visit: RequestContext) -> Answer:
     """POST."""
     return await write(visit, Set(*await _value(visit), visit.choice.keep_ttl, tells_old=True))
 
 
-async def put(visit: Visit) -> Answer:
+async def put(visit: RequestContext) -> Answer:
     """Replay a PUT. kv.py serves its first run."""
     return await write(visit, Set(*await _value(visit), visit.choice.keep_ttl))
 
 
-async def delete(visit: Visit) -> Answer:
+async def delete(visit: RequestContext) -> Answer:
     """Replay a DELETE. kv.py serves its first run."""
     await visit.read(0)
     return await write(visit, Set(None))
 
 
-async def _value(visit: Visit) -> tuple[bytes, str]:
+async def _value(visit: RequestContext) -> tuple[bytes, str]:
     if visit.is_replay_only:  # a body above the node's limit is read only if there is a record to compare it with
         await atomic_writes.read(visit, visit.name)
     refuse_encoding(visit.head.headers)
@@ -95,7 +95,7 @@ async def _value(visit: Visit) -> tuple[bytes, str]:
     return await visit.read(visit.value_bytes_max), content_type
 
 
-async def write(visit: Visit, action: Set | Add | Append | Touch) -> Answer:
+async def write(visit: RequestContext, action: Set | Add | Append | Touch) -> Answer:
     """Does that to the key in the path, on the conditions of the headers."""
     key = visit.name
     headers = visit.head.headers
@@ -125,7 +125,7 @@ def _is_getset(action: object) -> bool:
     return isinstance(action, Set) and action.tells_old
 
 
-def _request_id_of(visit: Visit, action: Set | Add | Append | Touch) -> RequestId | None:
+def _request_id_of(visit: RequestContext, action: Set | Add | Append | Touch) -> RequestId | None:
     """Return the request id of the write, or None if it has none or must run as a transaction."""
     if isinstance(action, Set) and action.tells_old:
         # A large value usually replaces a large one. Every attempt has the same body, so all choose the same path.
@@ -135,7 +135,7 @@ def _request_id_of(visit: Visit, action: Set | Add | Append | Touch) -> RequestI
     return batches.request_id_of(visit, _OPERATIONS[type(action)], operand)
 
 
-async def _getset_as_transaction(visit: Visit, edit: Edit, request: RequestId) -> tuple[list[Edited], Ended]:
+async def _getset_as_transaction(visit: RequestContext, edit: Edit, request: RequestId) -> tuple[list[Edited], Ended]:
     """Run a getset that was refused because the previous value does not fit the key's request log.
 
     That refusal is logged, so every attempt of the request ends up here. The transaction's idempotency record then
@@ -150,7 +150,7 @@ async def _getset_as_transaction(visit: Visit, edit: Edit, request: RequestId) -
     return await transact(visit, [(visit.name, edit)], fingerprints, timeout_s=left_s)
 
 
-async def _narrowed(visit: Visit, asked: Preconditions) -> Condition:
+async def _narrowed(visit: RequestContext, asked: Preconditions) -> Condition:
     """The version that is there, if it is one of those asked for."""
     read = ReadRequest(visit.name, Level.STRONG, visit.service.view.topology.majority, visit.choice.timeout_s)
     found = await outcome_of(visit.service.backend.begin_read, read)
@@ -161,7 +161,7 @@ async def _narrowed(visit: Visit, asked: Preconditions) -> Condition:
 
 
 async def transact(
-    visit: Visit,
+    visit: RequestContext,
     edits: Sequence[tuple[bytes, Edit]],
     fingerprints: Fingerprints | None,
     places: Sequence[Members] = ({},),
@@ -192,7 +192,7 @@ async def transact(
             why = f"an older version runs on {', '.join(members)}"
             detail = f"Nothing was done: {why}. Upgrade all nodes first."
             raise bad("idempotency", f"{why}; send it without") if is_optional else Problem("not-yet-supported", detail)
-        case NoRoom() if is_optional and request.only_deletes:
+        case NoDiskSpace() if is_optional and request.only_deletes:
             raise bad("idempotency", "there is no room to remember it, while a deletion needs none; send it without")
         case failure:
             done = verb_of(edit for _, edit in edits) if isinstance(failure, BadFence) else "written"
@@ -207,7 +207,9 @@ async def transact(
     return answer.results, ended
 
 
-def _refusal(visit: Visit, edits: atomic_writes.Edits, failed: Failed, ended: Ended, place: Members) -> Problem:
+def _refusal(
+    visit: RequestContext, edits: atomic_writes.Edits, failed: Failed, ended: Ended, place: Members
+) -> Problem:
     why = failed.why
     problem = Problem.of(refusal_of_edit(edits[failed.place][1], why, verb_of(edit for _, edit in edits)))
     problem.told = _receipt(visit, ended.replicas)
@@ -219,12 +221,12 @@ def _refusal(visit: Visit, edits: atomic_writes.Edits, failed: Failed, ended: En
     return problem
 
 
-def header_lines(visit: Visit, ended: Ended) -> str:
+def header_lines(visit: RequestContext, ended: Ended) -> str:
     """Of the answer to what was applied."""
     return f"KV-Receipt: {_receipt(visit, ended.replicas)}\r\n{REPLAYED * ended.is_replay}"
 
 
-def _receipt(visit: Visit, replicas: Sequence[str]) -> str:
+def _receipt(visit: RequestContext, replicas: Sequence[str]) -> str:
     return receipt(visit.service.view, Level.STRONG, visit.choice.writes_needed, len(replicas), replicas)
 
 
@@ -232,7 +234,7 @@ def members_of(key: bytes, edit: Edit, result: Edited) -> Members:
     """What is told of it. Expiry is a moment, so that the answer to a repetition is the first one, and still true."""
     told: Members = {"key": key.decode(), "version": version_text(result.origin)}
     found: Members | None = None
-    if (record := result.told) is not None:
+    if (record := result.returned_value) is not None:
         found = {"version": version_text(record.origin), "content_type": record.content_type}
         found |= value_members(record.value or b"") | _expiry(record.expires_at_ms)
     match edit.action:

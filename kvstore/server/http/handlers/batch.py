@@ -46,7 +46,7 @@ from kvstore.server.auth.rights import Right
 from kvstore.server.http import sessions
 from kvstore.server.http.bodies import decode_json, refuse_ambiguity
 from kvstore.server.http.conditions import IF_ABSENT, parse_fence, parse_if_match
-from kvstore.server.http.dispatch import Service, Visit
+from kvstore.server.http.dispatch import RequestContext, Service
 from kvstore.server.http.handlers.kv import choose_anew, expiry_members
 from kvstore.server.http.json_outline import outline_of
 from kvstore.server.http.parameters import Choice, parse_ttl
@@ -493,7 +493,7 @@ def _response_too_large() -> Problem:
     return Problem("too-large", detail, outcome="none", limit=ANSWER_BYTES_MAX)
 
 
-async def reserved_run(visit: Visit, operations: Sequence[Sent], sent: int) -> BatchRun:
+async def reserved_run(visit: RequestContext, operations: Sequence[Sent], sent: int) -> BatchRun:
     """Wait until the value budget has room for the operations, which contain about `sent` bytes. Raises Problem."""
     names = (one.key if type(one) is WrittenOperation else name_of(one).key for one in operations)
     keys = [key for name in names if type(name) is str and 0 < len(key := name.encode()) <= KEY_BYTES_MAX]
@@ -506,7 +506,7 @@ async def reserved_run(visit: Visit, operations: Sequence[Sent], sent: int) -> B
 # -- the route ---------------------------------------------------------------------------------------------------------
 
 
-async def post_batch(visit: Visit) -> Answer:
+async def post_batch(visit: RequestContext) -> Answer:
     """POST."""
     sessions.refuse(visit)
     operations = parse_batch(await visit.read(BATCH_BODY_BYTES_MAX))

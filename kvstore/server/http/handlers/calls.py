@@ -17,7 +17,7 @@ from multidict import CIMultiDict, CIMultiDictProxy
 from kvstore.api import shared_calls
 from kvstore.api.paths import KEYS
 from kvstore.api.shared_calls import Call, CallResponse
-from kvstore.server.http.dispatch import Visit
+from kvstore.server.http.dispatch import RequestContext
 from kvstore.server.http.responses import NOSNIFF, Answer, Head, Problem, StraightHead
 
 BODY_BYTES_MAX = 4 << 20
@@ -32,12 +32,12 @@ _decode = msgspec.json.Decoder(list[Call]).decode
 _encode_lines = msgspec.json.Encoder().encode_lines
 
 
-async def post_calls(visit: Visit) -> None:
+async def post_calls(visit: RequestContext) -> None:
     """Serve a shared request whose body may still be arriving."""
     _SharedRequest(visit).start(await visit.read(BODY_BYTES_MAX))
 
 
-def begin_calls(visit: Visit, body: bytes) -> None:
+def begin_calls(visit: RequestContext, body: bytes) -> None:
     """Serve a shared request that has arrived whole, without a task."""
     visit.body_bytes = visit.service.bodies.take(body, BODY_BYTES_MAX)
     _SharedRequest(visit).start(body)
@@ -72,7 +72,7 @@ class _EndOfStream(Answer):
 class _SharedRequest:
     """Runs the calls of one request, and collects their responses."""
 
-    def __init__(self, visit: Visit) -> None:
+    def __init__(self, visit: RequestContext) -> None:
         self._visit = visit
         self._finished: list[CallResponse] = []
         self._running = 0

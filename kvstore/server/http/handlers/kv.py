@@ -43,7 +43,7 @@ from kvstore.server.http.conditions import (
     turn_of,
     write_condition,
 )
-from kvstore.server.http.dispatch import Service, Visit
+from kvstore.server.http.dispatch import RequestContext, Service
 from kvstore.server.http.guard import shared_with_origin
 from kvstore.server.http.handlers import atomic_operations
 from kvstore.server.http.idempotency import batches
@@ -94,7 +94,7 @@ class _Asked(NamedTuple):
     turn: int | None
 
 
-def choose_anew(visit: Visit) -> None:
+def choose_anew(visit: RequestContext) -> None:
     """While a body was on its way N may have changed, and with it what a majority is. Raises BadRequest."""
     assert visit.route is not None
     visit.choice = visit.route.parameters.parse(visit.query, visit.service.view.topology.n)
@@ -113,12 +113,12 @@ class KeyValue:
         self._value_bytes_max = service.value_bytes_max
         self._budget = service.budget
 
-    async def get(self, visit: Visit) -> None:
+    async def get(self, visit: RequestContext) -> None:
         """GET and HEAD."""
         sessions.join(visit, visit.name)
         self.begin_get(visit, b"")
 
-    def begin_get(self, visit: Visit, body: bytes) -> None:
+    def begin_get(self, visit: RequestContext, body: bytes) -> None:
         """The same without a task."""
         choice = visit.choice
         at = ("read", visit.query)
@@ -134,12 +134,12 @@ class KeyValue:
         else:
             visit.follow(self._read_in_turn(visit, wanted, condition))
 
-    async def _read_in_turn(self, visit: Visit, wanted: ReadRequest, condition: Preconditions | None) -> None:
+    async def _read_in_turn(self, visit: RequestContext, wanted: ReadRequest, condition: Preconditions | None) -> None:
         left_s = await self._budget.reserve_key(visit, wanted.key)
         wanted = replace(wanted, timeout_s=left_s)
         self._backend.begin_read(wanted, partial(visit.respond, self._told, visit, wanted, condition))
 
-    async def put(self, visit: Visit) -> None:
+    async def put(self, visit: RequestContext) -> None:
         """PUT. What can be refused by its head is refused before its body is read."""
         asked = self._asked(visit)
         self._refuse_hot(visit, asked)
@@ -148,14 +148,14 @@ class KeyValue:
         sessions.join(visit, visit.name)
         self._write(visit, asked, value)
 
-    def begin_put(self, visit: Visit, body: bytes) -> None:
+    def begin_put(self, visit: RequestContext, body: bytes) -> None:
         """The same without a task, of a body that is here."""
         asked = self._asked(visit)
         self._refuse_hot(visit, asked)
         visit.body_bytes = self._service.bodies.take(body, self._value_bytes_max)
         self._write(visit, asked, body)
 
-    async def delete(self, visit: Visit) -> None:
+    async def delete(self, visit: RequestContext) -> None:
         """DELETE."""
         asked = _asked(visit.head.headers, visit.choice.level, has_value=False)
         self._refuse_hot(visit, asked)
@@ -164,19 +164,19 @@ class KeyValue:
         sessions.join(visit, visit.name)
         self._write(visit, asked, None)
 
-    def _asked(self, visit: Visit) -> _Asked:
+    def _asked(self, visit: RequestContext) -> _Asked:
         at = ("put", visit.query)
         found: _Asked | None = visit.parsed.get(at)
         if found is None:
             found = visit.parsed[at] = _asked(visit.head.headers, visit.choice.level, has_value=True)
         return found
 
-    def _refuse_hot(self, visit: Visit, asked: _Asked) -> None:
+    def _refuse_hot(self, visit: RequestContext, asked: _Asked) -> None:
         """Raises TooMuch for a plain strong write of a key at which too many wait."""
         if visit.choice.level is Level.STRONG and not asked.condition.kind:
             self._service.overload.check_key(visit.name, visit.started_s)
 
-    def _write(self, visit: Visit, asked: _Asked, value: bytes | None) -> None:
+    def _write(self, visit: RequestContext, asked: _Asked, value: bytes | None) -> None:
         choice = visit.choice
         condition, narrower, fence, content_type, turn = asked
         if choice.at_least:
@@ -214,11 +214,11 @@ class KeyValue:
         else:
             visit.follow(self._write_in_turn(visit, wanted, narrower))
 
-    async def _write_in_turn(self, visit: Visit, wanted: WriteRequest, narrower: Preconditions | None) -> None:
+    async def _write_in_turn(self, visit: RequestContext, wanted: WriteRequest, narrower: Preconditions | None) -> None:
         left_s = await self._budget.reserve_key(visit, wanted.key, len(wanted.value or b""))
         self._begin_write(visit, replace(wanted, timeout_s=left_s), narrower)
 
-    def _begin_write(self, visit: Visit, wanted: WriteRequest, narrower: Preconditions | None) -> None:
+    def _begin_write(self, visit: RequestContext, wanted: WriteRequest, narrower: Preconditions | None) -> None:
         if narrower is None:
             self._backend.begin_write(wanted, partial(visit.respond, self._written, visit, wanted))
             return
@@ -232,7 +232,7 @@ class KeyValue:
 
         self._backend.begin_write(wanted, ended)
 
-    def _written(self, visit: Visit, wanted: WriteRequest, outcome: WriteOutcome) -> Answer:
+    def _written(self, visit: RequestContext, wanted: WriteRequest, outcome: WriteOutcome) -> Answer:
         level = wanted.level
         view = self._view
         if not isinstance(outcome, Written):
@@ -258,7 +258,7 @@ class KeyValue:
         return Answer(200, f"{etag}{JSON}KV-Receipt: {told}\r\n", body)
 
     def _told(
-        self, visit: Visit, wanted: ReadRequest, condition: Preconditions | None, found: FencedReadOutcome
+        self, visit: RequestContext, wanted: ReadRequest, condition: Preconditions | None, found: FencedReadOutcome
     ) -> Answer:
         if not isinstance(found, Found):
             if isinstance(found, VersionMissing):
@@ -326,7 +326,7 @@ def _no_match(version: int | None) -> Problem:
 Item = dict[str, str | int | float]
 
 
-async def list_keys(visit: Visit) -> Answer:
+async def list_keys(visit: RequestContext) -> Answer:
     """GET and HEAD."""
     choice = visit.choice
     (entries, following), told = await readable_page(visit, choice.after.encode(), choice.limit)
@@ -337,7 +337,7 @@ async def list_keys(visit: Visit) -> Answer:
     return json_answer(page, headers=f"KV-Receipt: {told}\r\n{shared_with_origin(visit.head)}")
 
 
-async def readable_page(visit: Visit, after: bytes, limit: int) -> tuple[Page[ScanEntry], str]:
+async def readable_page(visit: RequestContext, after: bytes, limit: int) -> tuple[Page[ScanEntry], str]:
     """Of the keys below the request's prefix that its caller may read; and the receipt. Raises Problem."""
     sessions.refuse(visit)
     service = visit.service

@@ -25,7 +25,7 @@ from kvstore.server.auth.rights import Right
 from kvstore.server.http import bodies
 from kvstore.server.http.access import Page, page_within
 from kvstore.server.http.connection import Connection, WaitingClient, waiting_client
-from kvstore.server.http.dispatch import Visit
+from kvstore.server.http.dispatch import RequestContext
 from kvstore.server.http.responses import Answer, Problem, json_answer, problem_of
 from kvstore.server.metrics import Metrics
 
@@ -39,13 +39,13 @@ PROPOSE_UNKNOWN = (
 )
 
 Members = dict[str, Any]
-Serve = Callable[[Visit], Awaitable[Answer]]
+Serve = Callable[[RequestContext], Awaitable[Answer]]
 
 
 def counted(metrics: Metrics, operation: str, serve: Serve) -> Serve:
     """The same, and counts how it ends."""
 
-    async def count(visit: Visit) -> Answer:
+    async def count(visit: RequestContext) -> Answer:
         outcome = "internal"
         try:
             answer = await serve(visit)
@@ -78,7 +78,7 @@ class Leases:
     """How its holder is called, and its fence."""
     shown: Callable[[outcomes.LockShown], Members]
 
-    async def take(self, visit: Visit) -> Answer:
+    async def take(self, visit: RequestContext) -> Answer:
         """POST: takes the lease, if need be after waiting as long as its client chose."""
         asked = await visit.read_json(bodies.LOCK_BODY_BYTES_MAX, self.parse)
         token = bodies.new_token(visit.head.headers)
@@ -103,7 +103,7 @@ class Leases:
             raise problem_of(outcome, "changed", unknown=_grant_unknown(wish.ttl_ms))
         return json_answer(self._granted(visit.name, outcome, token=token), 201)
 
-    async def renew(self, visit: Visit) -> Answer:
+    async def renew(self, visit: RequestContext) -> Answer:
         """PUT: begins the lease of the token in the body anew."""
         token = await visit.read_json(bodies.LOCK_BODY_BYTES_MAX, bodies.parse_token)
         outcome = await visit.service.locks.renew(visit.name, token_digest(token), visit.choice.timeout_s)
@@ -113,7 +113,7 @@ class Leases:
             raise problem_of(outcome, "changed", unknown=RENEW_UNKNOWN)
         return json_answer(self._granted(visit.name, outcome))
 
-    async def release(self, visit: Visit) -> Answer:
+    async def release(self, visit: RequestContext) -> Answer:
         """DELETE: gives back what the token in the header holds."""
         token = bodies.token_header(visit.head.headers)
         await visit.read(0)
@@ -124,7 +124,7 @@ class Leases:
             raise problem_of(outcome, "changed", unknown=RELEASE_UNKNOWN)
         return json_answer({"name": visit.name, self.fence: outcome.fence})
 
-    async def show(self, visit: Visit) -> Answer:
+    async def show(self, visit: RequestContext) -> Answer:
         """GET and HEAD: the lease as it stands."""
         outcome = await visit.service.locks.show(visit.name, visit.choice.timeout_s)
         if not isinstance(outcome, outcomes.LockShown):
@@ -133,7 +133,7 @@ class Leases:
             raise Problem("not-held", "Nobody holds it now.", outcome="none", fence=outcome.fence)
         return json_answer(self.shown(outcome))
 
-    async def list_held(self, visit: Visit) -> Answer:
+    async def list_held(self, visit: RequestContext) -> Answer:
         """GET and HEAD of all."""
         choice = visit.choice
 
@@ -154,7 +154,9 @@ class Leases:
         told = {**token, self.fence: grant.fence, "ttl": duration_text(grant.ttl_ms / 1000), **permits}
         return {"name": name, self.holder: grant.owner, **told}
 
-    async def _acquire(self, visit: Visit, wish: Wish, wait_s: float, client: WaitingClient) -> outcomes.AcquireOutcome:
+    async def _acquire(
+        self, visit: RequestContext, wish: Wish, wait_s: float, client: WaitingClient
+    ) -> outcomes.AcquireOutcome:
         timeout_s = visit.choice.timeout_s
         now_s = asyncio.get_running_loop().time
         if not wait_s:
@@ -241,7 +243,7 @@ ELECTIONS = Leases(bodies.parse_campaign, "leader", "term", _leader)
 # -- votes: of several proposals one wins, once and for ever, and everyone is told the same ----------------------------
 
 
-async def propose_in_vote(visit: Visit) -> Answer:
+async def propose_in_vote(visit: RequestContext) -> Answer:
     """POST: 201 where this proposal decided the vote, 200 where it was decided before."""
     proposal = await visit.read_json(bodies.VOTE_BODY_BYTES_MAX, bodies.parse_proposal)
     outcome = await visit.service.locks.propose(visit.name, proposal, visit.choice.timeout_s)
@@ -250,7 +252,7 @@ async def propose_in_vote(visit: Visit) -> Answer:
     return json_answer(_decided(visit.name, outcome.decision), 201 if outcome.is_new else 200)
 
 
-async def show_vote(visit: Visit) -> Answer:
+async def show_vote(visit: RequestContext) -> Answer:
     """GET and HEAD."""
     outcome = await visit.service.locks.decision(visit.name, visit.choice.timeout_s)
     if outcome is None:

@@ -16,7 +16,7 @@ from kvstore.cluster.membership import steps
 from kvstore.cluster.rebalancing.outcomes import ChangeRefused, ChangeUnavailable, ChangeUnknown
 from kvstore.server.config.settings import REPLICAS_MAX
 from kvstore.server.http.bodies import decode_strictly, require_json
-from kvstore.server.http.dispatch import Visit
+from kvstore.server.http.dispatch import RequestContext
 from kvstore.server.http.responses import Answer, Problem, json_answer
 
 BODY_BYTES_MAX = 4_096
@@ -107,7 +107,7 @@ STEPS: Mapping[str, type[_StepBody]] = {
 """By the last part of their paths."""
 
 
-async def stage(kind: type[_StepBody], visit: Visit) -> Answer:
+async def stage(kind: type[_StepBody], visit: RequestContext) -> Answer:
     """POST of one of the STEPS."""
     said = await _read(visit, kind)
     step = said.step()
@@ -115,36 +115,36 @@ async def stage(kind: type[_StepBody], visit: Visit) -> Answer:
     return await _answer(visit.service.backend.admin.stage(step))
 
 
-async def plan(visit: Visit) -> Answer:
+async def plan(visit: RequestContext) -> Answer:
     """GET /v1/cluster/plan."""
     return await _answer(visit.service.backend.admin.plan(), is_read=True)
 
 
-async def commit(visit: Visit) -> Answer:
+async def commit(visit: RequestContext) -> Answer:
     """POST /v1/cluster/commit: answered once the change has begun."""
     said = await _read(visit, _Commit)
     return await _answer(visit.service.backend.admin.commit(_id("plan_id", said.plan_id)))
 
 
-async def progress(visit: Visit) -> Answer:
+async def progress(visit: RequestContext) -> Answer:
     """GET /v1/cluster/progress."""
     return await _answer(visit.service.backend.admin.progress(), is_read=True)
 
 
-async def abort(visit: Visit) -> Answer:
+async def abort(visit: RequestContext) -> Answer:
     """POST /v1/cluster/abort."""
     await _read(visit, _Body)
     return await _answer(visit.service.backend.admin.abort())
 
 
-async def recover(visit: Visit) -> Answer:
+async def recover(visit: RequestContext) -> Answer:
     """POST /v1/cluster/recover: only looks, unless the loss is accepted."""
     said = await _read(visit, _Recover)
     work = visit.service.backend.admin.recover(said.accept_data_loss, _id("loss_id", said.loss_id))
     return await _answer(work, is_read=not said.accept_data_loss)
 
 
-async def _read(visit: Visit, kind: type[T]) -> T:
+async def _read(visit: RequestContext, kind: type[T]) -> T:
     def parse(body: bytes) -> T:
         if body:
             require_json(visit.head.headers)

@@ -14,7 +14,7 @@ from kvstore.api.validation import bad
 from kvstore.cluster.runtime.byte_pool import in_chunks
 from kvstore.errors import Outcome
 from kvstore.server.http.conditions import refuse_conditions
-from kvstore.server.http.dispatch import Visit
+from kvstore.server.http.dispatch import RequestContext
 from kvstore.server.http.handlers.batch import WrittenOperation, reserved_run
 from kvstore.server.http.handlers.kv import readable_page
 from kvstore.server.http.responses import Answer, Problem, json_answer, receipt_of_batch
@@ -24,13 +24,13 @@ DELETED_BYTES_MAX = 64 << 20
 """The bytes of values that a delete takes from one page. Replicas load each of them, which takes time."""
 
 
-async def count(visit: Visit) -> Answer:
+async def count(visit: RequestContext) -> Answer:
     """GET and HEAD."""
     walk = _Walk(visit)
     return walk.answer(count=sum([len(keys) async for keys in walk.pages()]))
 
 
-async def delete(visit: Visit) -> Answer:
+async def delete(visit: RequestContext) -> Answer:
     """DELETE."""
     if not visit.choice.prefix and not visit.choice.all:
         raise bad("prefix", "it is empty, and nothing was deleted; add all=true if every key is meant")
@@ -58,7 +58,7 @@ async def delete(visit: Visit) -> Answer:
 
 
 class _Walk:
-    def __init__(self, visit: Visit) -> None:
+    def __init__(self, visit: RequestContext) -> None:
         self._visit = visit
         self._after: bytes | None = visit.choice.after.encode()
 

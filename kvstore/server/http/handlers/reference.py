@@ -22,7 +22,7 @@ from aiohttp import hdrs
 
 from kvstore.cluster.model.consistency import Level, quorum_size
 from kvstore.server.http.bodies import accepts
-from kvstore.server.http.dispatch import Service, Visit
+from kvstore.server.http.dispatch import RequestContext, Service
 from kvstore.server.http.responses import CODES, NOSNIFF, TEXTS, Answer, json_answer
 from kvstore.server.metrics import VERSION
 
@@ -45,11 +45,11 @@ class Reference:
         self._document: Node = {}
         self._shape = (0, 0)
 
-    async def openapi(self, visit: Visit) -> Answer:
+    async def openapi(self, visit: RequestContext) -> Answer:
         """GET /openapi.json."""
         return json_answer(self._described())
 
-    async def home(self, visit: Visit) -> Answer:
+    async def home(self, visit: RequestContext) -> Answer:
         """GET /: what this node is, and for who names text/html or text/markdown the whole reference."""
         request = visit.head
         document = self._described()

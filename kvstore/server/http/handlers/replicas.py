@@ -11,7 +11,7 @@ from kvstore.api.paths import value_members
 from kvstore.cluster.coordination.reading.replica_inspector import Compared, Copies, Copy
 from kvstore.server.auth.rights import Right
 from kvstore.server.http.access import Page, page_within
-from kvstore.server.http.dispatch import Visit
+from kvstore.server.http.dispatch import RequestContext
 from kvstore.server.http.responses import Answer, Problem, json_answer
 from kvstore.storage.ballot import version_text
 from kvstore.storage.record import is_intent
@@ -20,7 +20,7 @@ SHOWN_BYTES_MAX = 64 * 1024
 """Of each replica's value: more than people read. Its digest is of all of it."""
 
 
-async def list_compared(visit: Visit) -> Answer:
+async def list_compared(visit: RequestContext) -> Answer:
     """GET /v1/replicas."""
     copies = _copies(visit)
     choice = visit.choice
@@ -40,14 +40,14 @@ async def list_compared(visit: Visit) -> Answer:
     return json_answer(told if following is None else told | {"next": following.decode()})
 
 
-async def show_values(visit: Visit) -> Answer:
+async def show_values(visit: RequestContext) -> Answer:
     """GET /v1/replicas/values. The key is a parameter, for browsers can't send `..` in a path."""
     copies = _copies(visit)
     left_s = await visit.service.budget.reserve_key(visit, visit.choice.key)
     return json_answer(_key(await copies.of_key(visit.choice.key, left_s)))
 
 
-def _copies(visit: Visit) -> Copies:
+def _copies(visit: RequestContext) -> Copies:
     if not visit.service.view.topology.epoch:
         raise Problem("quorum-unavailable", "This node is no member of a cluster, and knows no replicas. Ask a member.")
     visit.has_waited = True  # for the slowest replica, which says nothing of this node's load

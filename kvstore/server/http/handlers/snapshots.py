@@ -22,7 +22,7 @@ from kvstore.cluster.snapshots.service import Gone
 from kvstore.server.auth import tokens
 from kvstore.server.auth.rights import Right
 from kvstore.server.http.bodies import decode_json, decode_strictly
-from kvstore.server.http.dispatch import Visit
+from kvstore.server.http.dispatch import RequestContext
 from kvstore.server.http.responses import Answer, Problem, json_answer
 from kvstore.storage.record import Record
 
@@ -35,14 +35,14 @@ class _Place(Struct, forbid_unknown_fields=True):
     after: Annotated[bytes, Meta(max_length=KEY_BYTES_MAX)] = b""
 
 
-async def take(visit: Visit) -> Answer:
+async def take(visit: RequestContext) -> Answer:
     """POST /v1/snapshots."""
     await visit.read(PLACE_BYTES_MAX)
     with _reading():
         return json_answer(await visit.service.backend.snapshots.take(), 201)
 
 
-async def read(visit: Visit) -> Answer:
+async def read(visit: RequestContext) -> Answer:
     """POST of one: its next page."""
     place = await visit.read_json(PLACE_BYTES_MAX, lambda body: decode_strictly(body, _Place))
     visit.has_waited = True
@@ -67,7 +67,7 @@ def _is_shown(key: bytes, record: Record, registers: tuple[bytes, ...]) -> bool:
     return decision_of(record).is_needed if key.startswith(DECISIONS) else key.startswith(registers)
 
 
-async def drop(visit: Visit) -> Answer:
+async def drop(visit: RequestContext) -> Answer:
     """DELETE."""
     await visit.read(0)
     with _reading():
@@ -86,7 +86,7 @@ def _reading() -> Iterator[None]:
         raise Problem("quorum-unavailable", detail) from None
 
 
-async def restore(visit: Visit) -> Answer:
+async def restore(visit: RequestContext) -> Answer:
     """POST /v1/restore."""
     backend = visit.service.backend
     limit = visit.service.value_bytes_max
@@ -108,7 +108,7 @@ async def restore(visit: Visit) -> Answer:
     return json_answer({})
 
 
-async def accept_partial(visit: Visit) -> Answer:
+async def accept_partial(visit: RequestContext) -> Answer:
     """POST /v1/restore/accept-partial: end an unfinished restore, and serve what it has written."""
     await visit.read(PLACE_BYTES_MAX)
     visit.has_waited = True

@@ -9,19 +9,19 @@ from msgspec.structs import asdict
 
 from kvstore.server.http.access import UNCONFIRMED
 from kvstore.server.http.backend import ClusterView, Unreachable
-from kvstore.server.http.dispatch import Visit
+from kvstore.server.http.dispatch import RequestContext
 from kvstore.server.http.responses import Answer, Problem, json_answer
 from kvstore.server.metrics import CONTENT_TYPE
 from kvstore.storage.ballot import version_text
 from kvstore.storage.keyspace import partition_of
 
 
-async def live(visit: Visit) -> Answer:
+async def live(visit: RequestContext) -> Answer:
     """GET /livez: it answers, so it lives."""
     return _report("live", ())
 
 
-async def ready(visit: Visit) -> Answer:
+async def ready(visit: RequestContext) -> Answer:
     """GET /readyz: 503 with reasons while requests had better go elsewhere."""
     service = visit.service
     access = visit.service.access
@@ -30,13 +30,13 @@ async def ready(visit: Visit) -> Answer:
     return _report("ready", (*draining, *service.view.unready(), *unconfirmed))
 
 
-async def measure(visit: Visit) -> Answer:
+async def measure(visit: RequestContext) -> Answer:
     """GET /metrics."""
     headers = f"Content-Type: {CONTENT_TYPE}\r\nCache-Control: no-store\r\n"
     return Answer(200, headers, visit.service.metrics.exposition())
 
 
-async def overview(visit: Visit) -> Answer:
+async def overview(visit: RequestContext) -> Answer:
     """GET /v1/cluster."""
     view = visit.service.view
     return json_answer(
@@ -61,12 +61,12 @@ async def overview(visit: Visit) -> Answer:
     )
 
 
-async def stats(visit: Visit) -> Answer:
+async def stats(visit: RequestContext) -> Answer:
     """GET /v1/stats."""
     return json_answer(asdict(await visit.service.backend.stats()))
 
 
-async def homes(visit: Visit) -> Answer:
+async def homes(visit: RequestContext) -> Answer:
     """GET /v1/cluster/homes: who holds each partition, and to whom it is on its way."""
     topology = visit.service.view.topology
     partitions = [
@@ -76,7 +76,7 @@ async def homes(visit: Visit) -> Answer:
     return json_answer({"epoch": topology.epoch, "partitions": partitions if topology.epoch else []})
 
 
-async def placement(visit: Visit) -> Answer:
+async def placement(visit: RequestContext) -> Answer:
     """GET /v1/cluster/partitions: the replica set of a key, and with versions=true what each replica holds."""
     view = visit.service.view
     choice = visit.choice
@@ -106,7 +106,7 @@ def _replica(view: ClusterView, slot: int, held: Mapping[str, int | Unreachable 
     return shown
 
 
-async def repair(visit: Visit) -> Answer:
+async def repair(visit: RequestContext) -> Answer:
     """POST /v1/repair: what nodes do by themselves, done by hand."""
     choice = visit.choice
     topology = visit.service.view.topology

@@ -19,7 +19,7 @@ from kvstore.server.auth.keyring import Caller
 from kvstore.server.auth.rights import Grant, Right
 from kvstore.server.auth.tokens import Token
 from kvstore.server.http.bodies import decode_strictly
-from kvstore.server.http.dispatch import Visit
+from kvstore.server.http.dispatch import RequestContext
 from kvstore.server.http.parameters import duration_ms
 from kvstore.server.http.responses import Answer, Failure, Problem, json_answer, problem_of
 
@@ -37,7 +37,7 @@ class _Wanted(Struct, forbid_unknown_fields=True):
     expires: str | None = None
 
 
-async def create(visit: Visit) -> Answer:
+async def create(visit: RequestContext) -> Answer:
     """POST: the only answer that has the token itself."""
     wanted = await visit.read_json(BODY_BYTES_MAX, lambda body: decode_strictly(body, _Wanted))
     name = _checked(wanted.name)
@@ -59,7 +59,7 @@ async def create(visit: Visit) -> Answer:
     return json_answer(_shown(token, now_ms) | {"token": secret}, 201)
 
 
-async def list_all(visit: Visit) -> Answer:
+async def list_all(visit: RequestContext) -> Answer:
     """GET and HEAD: those that who asks could have made."""
     with _table(visit, "read") as register:
         rows = sorted(tokens.decode(await register.read(visit.choice.timeout_s)), key=lambda row: row.name)
@@ -67,7 +67,7 @@ async def list_all(visit: Visit) -> Answer:
     return json_answer({"tokens": [_shown(row, now_ms) for row in rows if not _beyond(visit.caller, row.grants)]})
 
 
-async def revoke(visit: Visit) -> Answer:
+async def revoke(visit: RequestContext) -> Answer:
     """DELETE. The node that answers refuses the token from then on."""
     name = _checked(visit.name)
     service = visit.service
@@ -83,7 +83,7 @@ async def revoke(visit: Visit) -> Answer:
     return json_answer(_shown(gone, service.wall_ms()))
 
 
-async def whoami(visit: Visit) -> Answer:
+async def whoami(visit: RequestContext) -> Answer:
     """GET and HEAD."""
     name, rights, ends_ms = visit.caller
     return json_answer({"name": name, "allow": [*map(str, rights.grants)], "expires_at": ends_ms and rfc3339(ends_ms)})
@@ -111,7 +111,7 @@ def _lifetime_ms(text: str) -> int:
 
 
 @contextmanager
-def _table(visit: Visit, done: str, unknown: str = "") -> Iterator[Register]:
+def _table(visit: RequestContext, done: str, unknown: str = "") -> Iterator[Register]:
     try:
         yield visit.service.backend.register(TOKENS_KEY)
     except RegisterError as error:

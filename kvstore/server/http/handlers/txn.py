@@ -17,7 +17,7 @@ from kvstore.errors import KvstoreError
 from kvstore.server.auth.rights import Right
 from kvstore.server.http.bodies import decode_strictly
 from kvstore.server.http.conditions import IF_ABSENT, IF_EXISTS, parse_if_match, refuse_conditions
-from kvstore.server.http.dispatch import Visit
+from kvstore.server.http.dispatch import RequestContext
 from kvstore.server.http.handlers.atomic_operations import Members, header_lines, members_of, transact
 from kvstore.server.http.handlers.batch import WrittenOperation, condition_in, fence_in, refuse_fields, value_in
 from kvstore.server.http.idempotency import atomic_writes
@@ -97,7 +97,7 @@ class _Body(Struct, forbid_unknown_fields=True):
     operations: tuple[_Operation, ...] = ()
 
 
-async def post_txn(visit: Visit) -> Answer:
+async def post_txn(visit: RequestContext) -> Answer:
     """POST."""
     validation.require_strong("transaction", visit.choice.level, "written")
     refuse_conditions(visit.head.headers)
@@ -107,7 +107,7 @@ async def post_txn(visit: Visit) -> Answer:
     return json_answer({"results": told}, headers=header_lines(visit, ended))
 
 
-def _parse(visit: Visit, body: bytes) -> tuple[list[tuple[bytes, Edit]], list[Members]]:
+def _parse(visit: RequestContext, body: bytes) -> tuple[list[tuple[bytes, Edit]], list[Members]]:
     """Return the checked edits and the position of each. Nothing keeps the parsed body, which has the values again."""
     said = decode_strictly(body, _Body)
     written: list[_Comparison | _Operation] = [*said.compare, *said.operations]
@@ -125,7 +125,7 @@ def _parse(visit: Visit, body: bytes) -> tuple[list[tuple[bytes, Edit]], list[Me
     return edits, places
 
 
-def _edit(visit: Visit, written: _Comparison | _Operation, place: Members) -> tuple[bytes, Edit]:
+def _edit(visit: RequestContext, written: _Comparison | _Operation, place: Members) -> tuple[bytes, Edit]:
     try:
         return validation.key(written.key.encode()), written.edit(visit.value_bytes_max)
     except KvstoreError as refusal:

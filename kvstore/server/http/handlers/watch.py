@@ -18,7 +18,7 @@ from kvstore.cluster.watching.events import Blind, Event
 from kvstore.cluster.watching.service import Watch
 from kvstore.server.auth.rights import Right
 from kvstore.server.http.connection import Connection, waiting_client
-from kvstore.server.http.dispatch import Visit
+from kvstore.server.http.dispatch import RequestContext
 from kvstore.server.http.event_source import STREAM_HEADERS
 from kvstore.server.http.guard import shared_with_origin
 from kvstore.server.http.responses import Answer, Problem, overloaded
@@ -55,7 +55,7 @@ class Streams:
         self._encoded: dict[bool, bytes] = {}
         """The last event, with its value and without."""
 
-    async def serve(self, visit: Visit) -> Answer:
+    async def serve(self, visit: RequestContext) -> Answer:
         """GET and HEAD."""
         if visit.head.method == "HEAD":
             return Answer(200, STREAM_HEADERS, b"")
@@ -124,7 +124,7 @@ class Streams:
 class Stream(Answer):
     """An answer without an end, and the Watcher whose events it bears."""
 
-    def __init__(self, streams: Streams, visit: Visit) -> None:
+    def __init__(self, streams: Streams, visit: RequestContext) -> None:
         super().__init__(200, STREAM_HEADERS + shared_with_origin(visit.head), b"")
         self._streams = streams
         self._visit = visit

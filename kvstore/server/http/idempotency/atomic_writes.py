@@ -11,7 +11,7 @@ from kvstore.cluster.model.operations import Edit
 from kvstore.cluster.protocol.intents import Applied, decision_of
 from kvstore.cluster.transactions.outcomes import Ended, NameReused
 from kvstore.server.http.conditions import Preconditions
-from kvstore.server.http.dispatch import Visit
+from kvstore.server.http.dispatch import RequestContext
 from kvstore.server.http.idempotency import batches
 from kvstore.server.http.idempotency.replays import NoRecord, read_record
 from kvstore.server.http.responses import Problem, reused
@@ -19,19 +19,21 @@ from kvstore.server.http.responses import Problem, reused
 Edits = Sequence[tuple[bytes, Edit]]
 
 
-def fingerprints_of_write(visit: Visit, key: bytes, edit: Edit, headers: Preconditions | None) -> Fingerprints | None:
+def fingerprints_of_write(
+    visit: RequestContext, key: bytes, edit: Edit, headers: Preconditions | None
+) -> Fingerprints | None:
     """Fingerprint a single-key write; return None if it has no idempotency key."""
     conditions = None if headers is None else (headers.match, headers.unmodified_since_s, headers.none_match)
     return _fingerprints(visit, [(key, edit)], conditions, partial(legacy.cluster_write, key, edit, conditions))
 
 
-def fingerprints_of_transaction(visit: Visit, edits: Edits) -> Fingerprints | None:
+def fingerprints_of_transaction(visit: RequestContext, edits: Edits) -> Fingerprints | None:
     """Fingerprint a transaction; return None if it has no idempotency key."""
     return _fingerprints(visit, edits, None, partial(legacy.cluster_transaction, edits))
 
 
 def _fingerprints(
-    visit: Visit, edits: Edits, conditions: legacy.Preconditions | None, at_limit: Callable[[int], bytes]
+    visit: RequestContext, edits: Edits, conditions: legacy.Preconditions | None, at_limit: Callable[[int], bytes]
 ) -> Fingerprints | None:
     if not batches.has_key(visit):
         return None
@@ -40,7 +42,7 @@ def _fingerprints(
     return Fingerprints(of_edits(edits, conditions), own, lambda: map(at_limit, limits), is_exhaustive=not limits)
 
 
-async def read(visit: Visit, first_key: bytes) -> NameReused:
+async def read(visit: RequestContext, first_key: bytes) -> NameReused:
     """Read the verdict without locking any key. Raises NoRecord or Unreadable."""
     found = await read_record(visit, batches.once_of(visit).register(first_key, visit.service.view.topology.partitions))
     if (verdict := decision_of(found.record).verdict) is None:  # the register lists only aborted attempts
@@ -49,7 +51,7 @@ async def read(visit: Visit, first_key: bytes) -> NameReused:
     return NameReused(verdict, found.replicas)
 
 
-def replay(visit: Visit, found: NameReused, request: Fingerprints, edit_count: int) -> Ended:
+def replay(visit: RequestContext, found: NameReused, request: Fingerprints, edit_count: int) -> Ended:
     """Return the recorded outcome if the verdict belongs to this request. Raises Problem otherwise."""
     verdict = found.verdict
     answer = found.verdict.answer

@@ -32,7 +32,7 @@ from kvstore.errors import KvstoreError
 from kvstore.server.http.access import secret_in
 from kvstore.server.http.backend import MemberState, outcome_of
 from kvstore.server.http.conditions import IDEMPOTENCY_KEY, IF_ABSENT
-from kvstore.server.http.dispatch import Visit
+from kvstore.server.http.dispatch import RequestContext
 from kvstore.server.http.idempotency.replays import Serve, read_record
 from kvstore.server.http.responses import REPLAYED, Answer, Problem, problem_of, reused
 from kvstore.storage.request_log import RequestId
@@ -47,12 +47,12 @@ _WORTH_ANOTHER_TRY = (401, 503, 507)
 _NO_FINGERPRINTS = Fingerprints(b"", b"")
 
 
-def has_key(visit: Visit) -> bool:
+def has_key(visit: RequestContext) -> bool:
     """Return whether the request has an idempotency key, or says that it has one."""
     return IDEMPOTENCY_KEY in visit.head.headers or bool(visit.choice.idempotency)
 
 
-def once_of(visit: Visit, request: Fingerprints = _NO_FINGERPRINTS) -> Once:
+def once_of(visit: RequestContext, request: Fingerprints = _NO_FINGERPRINTS) -> Once:
     """Identify a request that has an idempotency key. Each token has its own keys. Raises BadRequest."""
     keys = visit.head.headers.getall(IDEMPOTENCY_KEY, ())
     if len(keys) != 1 or not _KEY.fullmatch(key := keys[0].strip('"')):
@@ -66,7 +66,7 @@ def once_of(visit: Visit, request: Fingerprints = _NO_FINGERPRINTS) -> Once:
     return Once(name, request.legacy, is_unique, request.versioned)
 
 
-def request_id_of(visit: Visit, operation: bytes, value: bytes | None = None) -> RequestId | None:
+def request_id_of(visit: RequestContext, operation: bytes, value: bytes | None = None) -> RequestId | None:
     """Return the request id of a single-key write whose Idempotency-Key is one. Raises BadRequest.
 
     Such a write is strong, and its result is kept in the key's own request log instead of an idempotency record.
@@ -83,7 +83,7 @@ def request_id_of(visit: Visit, operation: bytes, value: bytes | None = None) ->
     return request
 
 
-def refuse_weak_auto(visit: Visit) -> None:
+def refuse_weak_auto(visit: RequestContext) -> None:
     """To be remembered takes a majority, which nobody has asked for there. Raises BadRequest."""
     if visit.choice.idempotency in ("auto", request_ids.LOGGED) and visit.choice.level is not Level.STRONG:
         raise bad("idempotency", "only strong writes are remembered; send it without")
@@ -110,7 +110,7 @@ class _Note(Struct, array_like=True):
 def remembered(serve: Serve, body_bytes_max: int) -> Serve:
     """The same, at most once for each Idempotency-Key."""
 
-    async def serve_once(visit: Visit) -> Answer:
+    async def serve_once(visit: RequestContext) -> Answer:
         if not has_key(visit) or visit.head.method in ("GET", "HEAD"):
             return await serve(visit)
         visit.body = await visit.read(body_bytes_max)
@@ -125,7 +125,7 @@ def remembered(serve: Serve, body_bytes_max: int) -> Serve:
     return serve_once
 
 
-def _fingerprints_of(visit: Visit, body: bytes) -> Fingerprints:
+def _fingerprints_of(visit: RequestContext, body: bytes) -> Fingerprints:
     head = visit.head
     choice = visit.choice
     path = head.raw_path.partition("?")[0]
@@ -138,7 +138,7 @@ def _fingerprints_of(visit: Visit, body: bytes) -> Fingerprints:
 class _Memory:
     """The note of one request."""
 
-    def __init__(self, visit: Visit, request: Fingerprints) -> None:
+    def __init__(self, visit: RequestContext, request: Fingerprints) -> None:
         self._visit = visit
         self._request = request
         self._backend = visit.service.backend

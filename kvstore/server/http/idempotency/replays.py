@@ -14,7 +14,7 @@ from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import Found, ReadRequest
 from kvstore.errors import KvstoreError
 from kvstore.server.http.backend import outcome_of
-from kvstore.server.http.dispatch import Visit
+from kvstore.server.http.dispatch import RequestContext
 from kvstore.server.http.responses import Answer, in_doubt
 
 LOOKUP_SHARE = 0.25
@@ -25,7 +25,7 @@ _BUSY = frozenset({"quorum-unavailable", "overloaded"})
 _TEMPORARY = _BUSY | {"disk-full", "not-yet-supported"}
 _LASTING = frozenset({"too-large", "needs-strong", "quorum-too-small", "quorum-too-large", "bad-fence", "fenced"})
 
-Serve = Callable[[Visit], Awaitable[Answer]]
+Serve = Callable[[RequestContext], Awaitable[Answer]]
 
 
 class NoRecord(Exception):
@@ -36,10 +36,10 @@ class Unreadable(Exception):
     """The idempotency record could not be read from a quorum."""
 
 
-def replaying(serve: Serve) -> Callable[[Visit, KvstoreError], Awaitable[Answer]]:
+def replaying(serve: Serve) -> Callable[[RequestContext, KvstoreError], Awaitable[Answer]]:
     """Make a Route.replay. `serve` must call read_record() and write nothing while visit.is_replay_only is set."""
 
-    async def replay(visit: Visit, refusal: KvstoreError) -> Answer:
+    async def replay(visit: RequestContext, refusal: KvstoreError) -> Answer:
         if visit.has_record or not (refusal.code in _TEMPORARY or refusal.code in _LASTING or _refuses_key(refusal)):
             raise refusal
         assert visit.route is not None
@@ -76,7 +76,7 @@ def replaying(serve: Serve) -> Callable[[Visit, KvstoreError], Awaitable[Answer]
     return replay
 
 
-async def read_record(visit: Visit, register: bytes) -> Found:
+async def read_record(visit: RequestContext, register: bytes) -> Found:
     """Read an idempotency record from a quorum. Raises NoRecord or Unreadable."""
     if not visit.service.budget.try_reserve(visit, register):
         raise Unreadable

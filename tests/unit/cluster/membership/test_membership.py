@@ -16,7 +16,7 @@ from kvstore.cluster.membership.membership import FORMING, Membership, contradic
 from kvstore.cluster.membership.topology import Topology, decode_topology, encode_topology, form
 from kvstore.cluster.model.consistency import Level, QuorumTooLarge, QuorumTooSmall, majority, quorum_size
 from kvstore.cluster.model.placement import replica_set
-from kvstore.cluster.protocol.quorum import Quorum, Verdict
+from kvstore.cluster.protocol.quorum import Quorum, VoteResult
 from kvstore.storage.ballot import SLOTS_MAX
 from kvstore.storage.keyspace import partition_of
 
@@ -259,11 +259,11 @@ def test_a_vote_stands_as_counting_every_possible_end_says() -> None:
                 rest = asked - heard - 1
                 ends = {so_far + more >= needed for more in range(rest + 1)}
                 if ends == {True}:
-                    assert verdict is Verdict.ACHIEVED
+                    assert verdict is VoteResult.ACHIEVED
                 elif ends == {False}:
-                    assert verdict is Verdict.IMPOSSIBLE
+                    assert verdict is VoteResult.IMPOSSIBLE
                 else:
-                    assert verdict is Verdict.PENDING
+                    assert verdict is VoteResult.PENDING
 
 
 def test_any_two_majorities_share_a_replica_and_no_smaller_number_would_do() -> None:

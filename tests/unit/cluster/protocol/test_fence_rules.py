@@ -13,7 +13,7 @@ from kvstore.cluster.protocol.acceptor import Acceptor
 from kvstore.cluster.protocol.messages import Accept, Accepted, Change, Held, Prepare, Promised, Read, Refused
 from kvstore.cluster.protocol.prepared import PreparedBallots
 from kvstore.cluster.protocol.proposer import Chosen, Proposer, Refuted
-from kvstore.cluster.protocol.steps import Ask
+from kvstore.cluster.protocol.steps import SendRequest
 from kvstore.storage.ballot import NONE
 from kvstore.storage.fences import digest_of, joined
 from kvstore.storage.record import Record, ReplicaState
@@ -192,15 +192,17 @@ def propose(change: Change, prepared: PreparedBallots | None = None) -> Proposer
     return Proposer(b"k", change, majority=2, tick=lambda above: max(next(ballots), above + 1), prepared=prepared)
 
 
-def after_promises(change: Change, *promised: Record | None) -> tuple[Proposer, Callable[[object], object], Ask]:
+def after_promises(
+    change: Change, *promised: Record | None
+) -> tuple[Proposer, Callable[[object], object], SendRequest]:
     """What a proposer asks next that was promised its ballot by replicas with these records."""
     proposer = propose(change)
     steps = proposer.run()
     next(steps)
     step = steps.send([(slot, Promised(one)) for slot, one in enumerate(promised)])
-    if isinstance(step, Ask) and isinstance(step.request, Read):  # does a majority agree by now?
+    if isinstance(step, SendRequest) and isinstance(step.request, Read):  # does a majority agree by now?
         step = steps.send([(slot, Held(one, False)) for slot, one in enumerate(promised)])
-    assert isinstance(step, Ask)
+    assert isinstance(step, SendRequest)
     return proposer, steps.send, step  # type: ignore[return-value]
 
 
@@ -257,14 +259,14 @@ def test_out_of_a_prepared_ballot_a_fence_is_reported_once_a_majority_shows_it(f
     prepared.put(b"k", 200, own)
     steps = propose(put(6), prepared).run()
     ask = next(steps)
-    assert isinstance(ask, Ask)
+    assert isinstance(ask, SendRequest)
     assert isinstance(ask.request, Read)
     answers = [(0, Held(own, False)), (1, Held(record(9, **fences), False))]
     if fences:
         assert isinstance(ended_by(steps.send, answers), Refuted)
     else:
         ask = steps.send(answers)
-        assert isinstance(ask, Ask)
+        assert isinstance(ask, SendRequest)
         assert isinstance(ask.request, Accept), "it proposes what it saw, before it tells of it"
 
 
@@ -276,7 +278,7 @@ def test_its_own_write_that_it_meets_again_bears_what_was_seen_meanwhile() -> No
     send([(slot, Refused(sent.ballot + 1, NONE, NONE, False)) for slot in range(2)])  # pauses
     send([])  # prepares again
     again = send([(0, Promised(sent)), (1, Promised(record(5, other=2)))])
-    assert isinstance(again, Ask)
+    assert isinstance(again, SendRequest)
     assert isinstance(again.request, Accept)
     assert again.request.record.fences == {"lock": 7, "other": 2}
     assert isinstance(ended_by(send, [(slot, Accepted(True)) for slot in range(2)]), Chosen)
@@ -328,7 +330,7 @@ def test_the_mark_of_a_key_that_holds_nothing_is_older_than_all_writes_and_as_ol
     steps = propose(under(7)).run()
     next(steps)
     ask = steps.send([(slot, Promised(None, floor)) for slot, floor in enumerate(floors)])
-    assert isinstance(ask, Ask)
+    assert isinstance(ask, SendRequest)
     assert isinstance(ask.request, Accept)
     mark = ask.request.record
     assert mark == Record(100, origin, False, None, fences={"lock": 7})
@@ -349,7 +351,7 @@ def test_an_expired_value_becomes_the_tombstone_that_bears_the_fence() -> None:
     steps = proposer.run()
     next(steps)
     ask = steps.send([(slot, Promised(base)) for slot in range(2)])
-    assert isinstance(ask, Ask)
+    assert isinstance(ask, SendRequest)
     assert isinstance(ask.request, Accept)
     assert ask.request.record == Record(100, 9, False, None, fences={"other": 2, "lock": 7})
 
@@ -362,7 +364,7 @@ def test_a_fenced_read_that_is_tried_again_meets_its_own_mark_and_sees_it_throug
     send([(slot, Refused(105, NONE, NONE, False)) for slot in range(2)])  # pauses
     send([])  # prepares again
     again = send([(0, Promised(mark)), (1, Promised(base))])
-    assert isinstance(again, Ask)
+    assert isinstance(again, SendRequest)
     assert isinstance(again.request, Accept)
     assert (again.request.record.origin, again.request.record.fences) == (9, {"lock": 7})
     assert again.request.record.ballot > mark.ballot
@@ -374,7 +376,7 @@ def test_fences_that_a_majority_shows_are_not_settled_by_that() -> None:
     steps = propose(under(7)).run()
     next(steps)
     ask = steps.send([(0, Promised(record(9, lock=7))), (1, Promised(record(9)))])
-    assert isinstance(ask, Ask)
+    assert isinstance(ask, SendRequest)
     assert isinstance(ask.request, Accept), "it does not ask whether a majority shows it by now"
     assert ask.request.record.fences == {"lock": 7}
 
@@ -396,7 +398,7 @@ def test_a_ballot_that_was_promised_and_not_spent_serves_the_next_change() -> No
     for _ in range(3):
         steps = propose(under(7), prepared).run()
         ask = next(steps)
-        assert isinstance(ask, Ask)
+        assert isinstance(ask, SendRequest)
         assert isinstance(ask.request, Read)
         assert isinstance(ended_by(steps.send, [(slot, Held(own, False)) for slot in range(2)]), Refuted)
 

@@ -8,10 +8,10 @@ import pytest
 
 from kvstore.cluster.model.changes import Put
 from kvstore.cluster.model.requests import Condition, ConditionKind
-from kvstore.cluster.protocol.messages import Accept, Lost, Prepare, Promised, Refused
+from kvstore.cluster.protocol.messages import Accept, NoReply, Prepare, Promised, Refused
 from kvstore.cluster.protocol.prepared import PreparedBallots
 from kvstore.cluster.protocol.proposer import Proposer, Uncertain
-from kvstore.cluster.protocol.steps import Ask, Pause
+from kvstore.cluster.protocol.steps import Pause, SendRequest
 from kvstore.storage.record import Record
 
 
@@ -30,22 +30,22 @@ def test_an_accept_that_may_have_been_chosen_is_not_ruled_out_by_a_later_one() -
 
     def accepts_after(promises: dict[int, Record | None]) -> Accept:
         ask = steps.send([(slot, Promised(record)) for slot, record in promises.items()])
-        assert isinstance(ask, Ask)
+        assert isinstance(ask, SendRequest)
         assert isinstance(ask.request, Accept)
         return ask.request
 
     def prepares_again(first: object) -> None:
         assert isinstance(first, Pause)
         ask = steps.send([])
-        assert isinstance(ask, Ask)
+        assert isinstance(ask, SendRequest)
         assert isinstance(ask.request, Prepare)
 
     next(steps)
     first = accepts_after({1: None, 2: None}).record  # it reaches one replica
-    prepares_again(steps.send([(slot, Lost(sent=True)) for slot in range(3)]))
+    prepares_again(steps.send([(slot, NoReply(sent=True)) for slot in range(3)]))
     second = accepts_after({1: first, 2: None}).record  # it reaches a majority: chosen, and nobody tells
     assert (second.origin, second.value) == (first.origin, b"ours")
-    prepares_again(steps.send([(slot, Lost(sent=True)) for slot in range(3)]))
+    prepares_again(steps.send([(slot, NoReply(sent=True)) for slot in range(3)]))
     third = accepts_after({0: second, 1: second}).record
     theirs = Record(second.ballot + 1, second.ballot + 1, False, b"theirs")  # prepared before the third was
     assert theirs.ballot < third.ballot

@@ -12,7 +12,7 @@ from kvstore.cluster.protocol.acceptor import Acceptor
 from kvstore.cluster.protocol.messages import Accept, Accepted, Change, Prepare, Promised, Refused, Settled
 from kvstore.cluster.protocol.prepared import PreparedBallots
 from kvstore.cluster.protocol.proposer import Proposer, Refuted, Uncertain
-from kvstore.cluster.protocol.steps import Ask, Pause, Propose
+from kvstore.cluster.protocol.steps import Pause, Propose, SendRequest
 from kvstore.cluster.protocol.weak_write import WeakWrite, is_taken
 from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record, ReplicaState
@@ -31,7 +31,7 @@ def propose(change: Change, states: list[ReplicaState]) -> Any:
     steps = proposer(change).run()
     ask = next(steps)
     while True:
-        assert isinstance(ask, Ask)
+        assert isinstance(ask, SendRequest)
         if isinstance(ask.request, Accept):
             return ask.request
         assert isinstance(ask.request, Prepare)
@@ -80,8 +80,8 @@ def test_a_retry_that_meets_a_floor_does_not_know_what_became_of_its_accept() ->
     steps = proposer(Put(b"new", "")).run()
     prepare = next(steps)
     accept = steps.send([(slot, Promised(None)) for slot in range(3)])
-    assert isinstance(prepare, Ask)
-    assert isinstance(accept, Ask)
+    assert isinstance(prepare, SendRequest)
+    assert isinstance(accept, SendRequest)
     assert isinstance(accept.request, Accept)
     floor = accept.request.record.ballot + 5
     assert isinstance(steps.send([(slot, Refused(floor, NONE, floor, True)) for slot in range(3)]), Pause)

@@ -7,7 +7,7 @@ import pytest
 from kvstore.cluster.protocol.acceptor import Acceptor
 from kvstore.cluster.protocol.messages import Accept, Held, Promised, Refused
 from kvstore.cluster.protocol.reader import NeedsSettling, StrongRead
-from kvstore.cluster.protocol.steps import Ask
+from kvstore.cluster.protocol.steps import SendRequest
 from kvstore.storage.record import Record, ReplicaState
 
 
@@ -21,7 +21,7 @@ def test_a_weak_record_is_written_back_only_where_no_strong_proposer_is_at_work(
     steps.send([(0, Held(new, False)), (1, Held(old, True))])
     write_back = steps.send([(0, Held(new, False)), (1, Held(old, False))])
 
-    assert isinstance(write_back, Ask)
+    assert isinstance(write_back, SendRequest)
     assert isinstance(write_back.request, Accept)
     promised = ReplicaState(5, old)  # by a proposer that has yet to send its accept, under 5
     refuses = isinstance(Acceptor().accept(promised, write_back.request).reply, Refused)

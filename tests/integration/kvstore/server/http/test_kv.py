@@ -8,7 +8,16 @@ from urllib.parse import quote
 import pytest
 
 from kvstore.cluster.model.consistency import Level
-from kvstore.cluster.model.requests import Conflict, Found, NoRoom, Overloaded, TimedOut, Unavailable, Unknown, Written
+from kvstore.cluster.model.requests import (
+    Conflict,
+    Found,
+    NoDiskSpace,
+    Overloaded,
+    TimedOut,
+    Unavailable,
+    Unknown,
+    Written,
+)
 from kvstore.server.http import overload
 from kvstore.storage.record import Record
 from tests.integration.kvstore.server.http.conftest import Node, Start
@@ -186,7 +195,7 @@ UNKNOWN_VERSION = 0x016A40D100000000
          {"code": "outcome-unknown", "outcome": "unknown", "needed": 2, "got": 1, "version": VERSION}),
         (Unknown(2, 0, (), None), 504, {"code": "outcome-unknown", "outcome": "unknown", "version": None}),
         (Overloaded(1.5), 503, {"code": "overloaded", "outcome": "not-applied"}),
-        (NoRoom("the disk is full"), 507,
+        (NoDiskSpace("the disk is full"), 507,
          {"code": "disk-full", "outcome": "not-applied",
           "detail": "Nothing was written: the disk is full. Other nodes may have room."}),
         (Unavailable(2, 0, (), "this node's wall clock is off"), 503,

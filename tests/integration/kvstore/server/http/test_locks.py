@@ -10,7 +10,7 @@ import pytest
 import structlog
 
 from kvstore.cluster.model.locks.state import TOKEN_DIGEST_BYTES, token_digest
-from kvstore.cluster.model.requests import NoRoom, Overloaded, TimedOut, Unavailable, Unknown
+from kvstore.cluster.model.requests import NoDiskSpace, Overloaded, TimedOut, Unavailable, Unknown
 from kvstore.server.http.bodies import TOKEN_BYTES
 from tests.integration.kvstore.server.http.conftest import Node, Reply, Start
 from tests.integration.kvstore.server.http.test_wire import sample
@@ -339,7 +339,7 @@ FAILURES = [
     ),
     (Unavailable(2, 0, (), "its clock is off"), 503, "quorum-unavailable", "not-applied", "its clock is off. Ask"),
     (Overloaded(2.5), 503, "overloaded", "not-applied", "nothing was changed"),
-    (NoRoom("64 MiB are left"), 507, "disk-full", "not-applied", "64 MiB are left"),
+    (NoDiskSpace("64 MiB are left"), 507, "disk-full", "not-applied", "64 MiB are left"),
 ]
 
 

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from kvstore.api.paths import key_path
 from kvstore.backends.cluster.routing.route import Destination, route_of
 from kvstore.backends.cluster.routing.table import MemberTold, Overview, RoutingTable, decode_overview
-from kvstore.cluster.membership.health import Bar, Fitness, Roster
+from kvstore.cluster.membership.health import HealthFlag, NodeHealth, PeerHealth
 from kvstore.cluster.membership.topology import Topology, form
 from kvstore.cluster.model.locks.state import lock_key
 from kvstore.cluster.model.locks.vote import vote_key
@@ -71,9 +71,9 @@ def table_of(topology: Topology, fit: frozenset[int], turn: int = 0) -> RoutingT
     return table
 
 
-def roster(topology: Topology, fit: frozenset[int]) -> Roster:
+def roster(topology: Topology, fit: frozenset[int]) -> PeerHealth:
     """The cluster's own judgement, by a node that is no member."""
-    return Roster(lambda slot: slot in fit, len(topology.members), Fitness())
+    return PeerHealth(lambda slot: slot in fit, len(topology.members), NodeHealth())
 
 
 @given(clusters(), st.binary(min_size=1, max_size=1024))
@@ -271,9 +271,9 @@ def test_who_stands_in_line_keeps_away_from_who_keeps_the_line() -> None:
 
 def test_bars_are_what_makes_a_member_unfit() -> None:
     """`unfit` is empty exactly where a peer's bars are: on that rests that the client sees what nodes see."""
-    judging = Roster(lambda slot: True, 9, Fitness())
-    for bar in Bar:
+    judging = PeerHealth(lambda slot: True, 9, NodeHealth())
+    for bar in HealthFlag:
         judging.told(0, bar)
         assert not judging.is_writable(0)
-    judging.told(0, Bar(0))
+    judging.told(0, HealthFlag(0))
     assert judging.is_writable(0)
