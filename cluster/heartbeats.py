@@ -46,7 +46,7 @@ class Heartbeats:
         self._bars_heard: dict[int, int] = {}
         self.is_leaving = False
         """Whether the others are told that this node stops."""
-        self.on_round_trip: Callable[[int, float], None] = lambda slot, seconds: None
+        self.on_round_trip: Callable[[int, float], None] = lambda node_id, seconds: None
 
     async def run(self, before_each: Callable[[], None]) -> None:
         """Beats, for ever."""
@@ -63,26 +63,26 @@ class Heartbeats:
         """One beat to each other member."""
         beat = self._beat()
         answered = partial(self._answered, self._clock.monotonic_s(), self._recollection.boot)
-        for slot in self._others:
-            self._transport.send(slot, beat, answered)
+        for node_id in self._others:
+            self._transport.send(node_id, beat, answered)
 
     async def be_heard(self, deadline_s: float) -> None:
         """Until the others have read what this node has said so far, and what they had sent before that is here."""
         others = list(filter(self._transport.is_alive, self._others))
         if others and (within_s := min(HEARD_S, deadline_s - self._clock.monotonic_s())) > 0:
-            await asyncio.gather(*(ask(self._transport, slot, self._beat(), within_s) for slot in others))
+            await asyncio.gather(*(ask(self._transport, node_id, self._beat(), within_s) for node_id in others))
             await asyncio.sleep(LEAVE_S)
 
     def handle(self, beat: Heartbeat, respond: Respond, token: int) -> None:
         """Answers a peer's beat at once."""
         parts = self._parts
         recollection = self._recollection
-        self._beaten_by_s[beat.slot] = self._clock.monotonic_s()
-        self._bars_heard[beat.slot] = beat.fitness
-        self._note(beat.slot, beat.protocol)
+        self._beaten_by_s[beat.node_id] = self._clock.monotonic_s()
+        self._bars_heard[beat.node_id] = beat.fitness
+        self._note(beat.node_id, beat.protocol)
         self._restore.merge(beat.restore_state)
         told = recollection.beaten_by(beat)
-        is_noted = recollection.has_noted(beat.slot)
+        is_noted = recollection.has_noted(beat.node_id)
         wall_ms = self._clock.wall_ms()
         sequence = recollection.sequence
         highest = parts.context.ballots.highest
@@ -92,30 +92,30 @@ class Heartbeats:
         )
         respond(token, alive)
 
-    def _answered(self, sent_s: float, boot: int, slot: int, answer: PeerResult) -> None:
+    def _answered(self, sent_s: float, boot: int, node_id: int, answer: PeerResult) -> None:
         if isinstance(answer, Alive):
-            self.on_round_trip(slot, self._clock.monotonic_s() - sent_s)
-            self._wall_watch.heard(slot, answer.wall_ms, sent_s)
+            self.on_round_trip(node_id, self._clock.monotonic_s() - sent_s)
+            self._wall_watch.heard(node_id, answer.wall_ms, sent_s)
             # A beat that came meanwhile, on the other connection, may be newer: "fit again", or "stopping".
-            if self._beaten_by_s.get(slot, -inf) <= sent_s:
-                self._bars_heard[slot] = answer.fitness
-            self._note(slot, answer.protocol)
+            if self._beaten_by_s.get(node_id, -inf) <= sent_s:
+                self._bars_heard[node_id] = answer.fitness
+            self._note(node_id, answer.protocol)
             self._restore.merge(answer.restore_state)
-            self._recollection.answered(slot, answer, sent_s, boot)
+            self._recollection.answered(node_id, answer, sent_s, boot)
 
-    def _note(self, slot: int, protocol: int) -> None:
-        self._roster.note_protocol(slot, protocol)
-        self._roster.told(slot, self._bars_heard[slot] | self._wall_watch.seen(slot))
+    def _note(self, node_id: int, protocol: int) -> None:
+        self._roster.note_protocol(node_id, protocol)
+        self._roster.told(node_id, self._bars_heard[node_id] | self._wall_watch.seen(node_id))
 
     def _beat(self) -> Heartbeat:
         boot, sequence = self._recollection.mark()
-        slot = self._parts.slot
+        node_id = self._parts.node_id
         incarnation = self._parts.engine.incarnation
         return Heartbeat(
             self._clock.wall_ms(),
             sequence,
             self._bars,
-            slot,
+            node_id,
             incarnation,
             boot,
             LATEST_PROTOCOL,
@@ -129,4 +129,4 @@ class Heartbeats:
 
     @property
     def _others(self) -> list[int]:
-        return [slot for slot in self._parts.topology().by_slot if slot != self._parts.slot]
+        return [node_id for node_id in self._parts.topology().by_node_id if node_id != self._parts.node_id]

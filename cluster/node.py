@@ -125,7 +125,7 @@ class ClusterNode:
     def __init__(  # noqa: PLR0915
         self,
         *,
-        slot: int,
+        node_id: int,
         topology: Callable[[], Topology],
         engine: Engine,
         commits: GroupCommit,
@@ -152,7 +152,7 @@ class ClusterNode:
         recorder: where transport and engine note their times, if they do.
         """
         self._figures: Callable[[], Awaitable[Figures]] | None = None
-        self.slot = slot
+        self.node_id = node_id
         self._topology = topology
         self._engine = engine
         self._commits = commits
@@ -161,9 +161,9 @@ class ClusterNode:
         self._tasks = tasks
         self._enter = enter
         ceiling_ms = int(engine.facts.get(CLOCK_CEILING, b"0"))
-        self.ballots = BallotClock(clock, slot, ceiling_ms, self._reserve)
+        self.ballots = BallotClock(clock, node_id, ceiling_ms, self._reserve)
         self.fitness = NodeHealth()
-        self.roster = PeerHealth(transport.is_alive, slot, self.fitness)
+        self.roster = PeerHealth(transport.is_alive, node_id, self.fitness)
         self.trees = HashTrees(topology().partitions, engine.leaves)
         self.marks = PartitionWatermarks(self.trees.partition_of, engine.facts)
         self.replica = Replica(
@@ -179,9 +179,9 @@ class ClusterNode:
         )
         self.context = ProtocolContext(transport, self.ballots, clock, random, self.roster)
         self.context.epoch = topology().epoch
-        self.tracer = Tracer(self.context, recorder or Recorder(), topology, slot)
+        self.tracer = Tracer(self.context, recorder or Recorder(), topology, node_id)
         self.prepared = PreparedBallots(self.replica.peek, self._expired_up_to)
-        self._company = ContentionTracker(slot, clock.monotonic_s, self.replica.weak_accepts)
+        self._company = ContentionTracker(node_id, clock.monotonic_s, self.replica.weak_accepts)
         self.fitness.on_fit = self._on_fit
         self._in_touch_s = inf
         """When this node ran last and saw a majority; nothing is late before the first beat."""
@@ -191,11 +191,11 @@ class ClusterNode:
             topology,
             self._company,
             clock_offset_max_s=clock_offset_max_s,
-            unprepared=UnpreparedPuts(self.ballots, slot, clock_offset_max_s),
+            unprepared=UnpreparedPuts(self.ballots, node_id, clock_offset_max_s),
             floor_of=self._floor_of,
             known_state=self.replica.peek_or_new,
         )
-        self.forwards = Forwards(self.primary, self.fitness, topology, slot, clock)
+        self.forwards = Forwards(self.primary, self.fitness, topology, node_id, clock)
         self.merge_back = MergeBack(self.context, topology, commits.forget)
         self.hints = Hints(
             self.context,
@@ -203,7 +203,7 @@ class ClusterNode:
             commits,
             tasks,
             topology=topology,
-            own_slot=slot,
+            own_id=node_id,
             partition_of=self.trees.partition_of,
             keep_aside=self.replica.states.keep_aside,
             kept_aside=lambda: (len(self.merge_back), self.merge_back.size_bytes),
@@ -213,17 +213,17 @@ class ClusterNode:
             self.context,
             self.replica,
             topology,
-            slot,
+            node_id,
             hints=self.hints,
             keep_aside=self.replica.states.keep_aside,
             clock_offset_max_s=clock_offset_max_s,
         )
         self.coordinator = Coordinator(
-            self.context, self.replica, self.fitness, topology, slot, self.weak_writer, self.primary
+            self.context, self.replica, self.fitness, topology, node_id, self.weak_writer, self.primary
         )
         self.context.submit = self.coordinator.submit_one
-        self._succession = Succession(self.context, self.primary, self.coordinator.submit, topology, slot, tasks)
-        self.page = Listing(self.context, self.coordinator.read, topology, slot).page
+        self._succession = Succession(self.context, self.primary, self.coordinator.submit, topology, node_id, tasks)
+        self.page = Listing(self.context, self.coordinator.read, topology, node_id).page
         self.write = self.coordinator.write
         self.begin_write = self.coordinator.begin_write
         self.begin_writes = self.coordinator.begin_writes
@@ -232,15 +232,15 @@ class ClusterNode:
             self.context,
             self.primary,
             topology,
-            slot,
+            node_id,
             tasks,
             read=self.coordinator.read,
             page=self.page,
         )
         self.disk_watch = DiskWatch(engine, commits, self.fitness, tasks, disk_reserve_bytes)
-        self.wall_watch = WallWatch(clock, self.ballots, self.fitness, topology, slot, clock_offset_max_s)
+        self.wall_watch = WallWatch(clock, self.ballots, self.fitness, topology, node_id, clock_offset_max_s)
         parts = NodeServices(
-            self.context, self.replica, engine, commits, self.marks, self.trees, self.fitness, tasks, topology, slot
+            self.context, self.replica, engine, commits, self.marks, self.trees, self.fitness, tasks, topology, node_id
         )
         self.transactions = Transactions(parts, self.coordinator, self.primary.lines)
         self.sizes = ValueSizes(parts)
@@ -319,19 +319,19 @@ class ClusterNode:
         recollection = self.recollection
         if not topology.is_changed or topology.epoch <= before.epoch or topology.cluster_id != before.cluster_id:
             return
-        is_stranger = not (before.is_changed or recollection.peers.slots or self.register.state.record)
-        for fact in facts_of(topology, self.slot).items():
+        is_stranger = not (before.is_changed or recollection.peers.node_ids or self.register.state.record)
+        for fact in facts_of(topology, self.node_id).items():
             self._commits.set_fact(*fact)
         self._enter(topology)
         self.context.epoch = topology.epoch
         self.primary.unprepared.topology_changed()
         move = topology.last_move
         log.info("entered an epoch", epoch=topology.epoch, phase=move and move.phase.value, steps=move and move.steps)
-        pairs = zip(before.replica_slots, topology.replica_slots, strict=True)
-        changed = [old for old, new in pairs if old != new and self.slot in (*old, *new)]
+        pairs = zip(before.replica_ids, topology.replica_ids, strict=True)
+        changed = [old for old, new in pairs if old != new and self.node_id in (*old, *new)]
         if is_stranger:
             recollection.lose(NEW_FOLDER)
-        elif self.register.is_forgotten and any(self.slot not in old for old in changed):
+        elif self.register.is_forgotten and any(self.node_id not in old for old in changed):
             recollection.lose("it has recovered without partitions that it may have had")
         recollection.entered(has_other_sets=bool(changed))
         if topology.homes != before.homes:
@@ -355,22 +355,22 @@ class ClusterNode:
     async def versions(self, key: bytes, timeout_s: float) -> dict[int, PeerResult | None]:
         """What each replica of the key holds, by slot: a Held without the value, another answer, or None for one that
         seems to be away."""
-        slots = self._topology().replicas_of(key)
-        alive = list(filter(self._transport.is_alive, slots))
+        node_ids = self._topology().replicas_of(key)
+        alive = list(filter(self._transport.is_alive, node_ids))
         read = Read(key, value=False)
-        answers = await asyncio.gather(*(ask(self._transport, slot, read, timeout_s) for slot in alive))
-        return dict.fromkeys(slots) | dict(zip(alive, answers, strict=True))
+        answers = await asyncio.gather(*(ask(self._transport, node_id, read, timeout_s) for node_id in alive))
+        return dict.fromkeys(node_ids) | dict(zip(alive, answers, strict=True))
 
     async def repair(self, partition: int, timeout_s: float) -> PartitionRepaired | str:
         """Compares a partition's replicas now and brings them together; why not, where none of them could be asked."""
         topology = self._topology()
-        slot = next(iter(self.roster.readable(topology.replica_slots[partition])), None)
-        if slot is None:
+        node_id = next(iter(self.roster.readable(topology.replica_ids[partition])), None)
+        if node_id is None:
             return "no replica of this partition seems to be alive and fit"
         answered: asyncio.Future[PeerResult] = asyncio.get_running_loop().create_future()
         request = RepairPartition(partition, int(timeout_s * BUDGET_SHARE * 1000))
-        self._transport.send(slot, request, lambda _, answer: settle(answered, answer))
-        name = topology.by_slot[slot].name
+        self._transport.send(node_id, request, lambda _, answer: settle(answered, answer))
+        name = topology.by_node_id[node_id].name
         try:
             async with asyncio.timeout(timeout_s):
                 answer = await answered
@@ -424,7 +424,7 @@ class ClusterNode:
     def _handle_one(self, request: ReplicaRequest, respond: Respond, token: int) -> None:
         """Rounds ask whom their topology names; a repair may come to who has dropped the partition since it began."""
         topology = self._topology()
-        if topology.is_changed and not topology.keeps(self.slot, self.trees.partition_of(request.key)):
+        if topology.is_changed and not topology.keeps(self.node_id, self.trees.partition_of(request.key)):
             respond(token, Unhealthy("this node holds no replica of the key"))
         else:
             self.replica.handle(request, respond, token)
@@ -488,9 +488,9 @@ class ClusterNode:
             reason = self.fitness.why_no_reads() if self.fitness.bars else None  # rows may have gone meanwhile
         respond(token, Unhealthy(reason) if reason is not None else reply)
 
-    def why_refuse(self, slot: int) -> str | None:
+    def why_refuse(self, node_id: int) -> str | None:
         """Why nothing that changes anything is taken from this peer now; None when it is."""
-        return self.wall_watch.why_refuse(slot)
+        return self.wall_watch.why_refuse(node_id)
 
     # -- being a primary ---------------------------------------------------------------------------------------
 
@@ -506,7 +506,7 @@ class ClusterNode:
 
     def _on_fit(self) -> None:
         self._others_proposed()
-        self._succession.succeed(range(self.trees.partitions), self._topology().by_slot)
+        self._succession.succeed(range(self.trees.partitions), self._topology().by_node_id)
         self.mover.tidy_up()  # a recovery may have brought rows of partitions that moved meanwhile
 
     def _others_proposed(self) -> None:
@@ -549,13 +549,13 @@ class ClusterNode:
     def is_majority_visible(self) -> bool:
         """Whether any replica set has a majority that seems alive from here."""
         topology = self._topology()
-        alive = {member.slot for member in topology.members if self.roster.is_writable(member.slot)}
-        sets = zip(topology.replica_slots, topology.votes, strict=True)
-        return any(votes(alive.intersection(slots)) >= topology.majority for slots, votes in sets)
+        alive = {member.node_id for member in topology.members if self.roster.is_writable(member.node_id)}
+        sets = zip(topology.replica_ids, topology.votes, strict=True)
+        return any(votes(alive.intersection(node_ids)) >= topology.majority for node_ids, votes in sets)
 
 
 def version_of(answer: PeerResult | None) -> int | Literal["unreachable"] | None:
     """What `versions` shows of one replica: its origin, None where it holds nothing, or "unreachable"."""
     if isinstance(answer, Held):
-        return answer.record.origin if answer.record is not None else None
+        return answer.record.version if answer.record is not None else None
     return "unreachable"

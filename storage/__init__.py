@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING
 
 # These names are imported on first use. Clients need `ballot` and `record`, and must not load the SQLite engine.
 if TYPE_CHECKING:
-    from kvstore.storage.ballot import ballot_of, parse_version, slot_of, unix_ms_of, version_text
+    from kvstore.storage.ballot import ballot_of, node_id_of, parse_version, unix_ms_of, version_text
     from kvstore.storage.engine import (
         CUT_SHORT_FACT,
         Batch,
@@ -86,8 +86,8 @@ __all__ = [
     "ballot_of",
     "bounds_of",
     "hash_of",
+    "node_id_of",
     "parse_version",
-    "slot_of",
     "unix_ms_of",
     "version_text",
 ]

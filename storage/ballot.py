@@ -18,8 +18,8 @@ import msgspec
 
 EPOCH_MS = 1_735_689_600_000  # 2025-01-01T00:00:00Z in Unix milliseconds
 COUNTER_BITS = 12
-SLOT_BITS = 10
-SLOTS_MAX = 1 << SLOT_BITS
+NODE_ID_BITS = 10
+NODE_IDS_MAX = 1 << NODE_ID_BITS
 COUNTERS_MAX = 1 << COUNTER_BITS
 BALLOT_MAX = (1 << 63) - 1
 NONE = 0
@@ -27,14 +27,14 @@ NONE = 0
 Ballot = Annotated[int, msgspec.Meta(ge=NONE, le=BALLOT_MAX)]
 """A ballot in a message: whatever comes over the wire and is none is refused when it is decoded."""
 
-_MS_SHIFT = COUNTER_BITS + SLOT_BITS
+_MS_SHIFT = COUNTER_BITS + NODE_ID_BITS
 
 
-def ballot_of(unix_ms: int, counter: int, slot: int) -> int:
+def ballot_of(unix_ms: int, counter: int, node_id: int) -> int:
     """The ballot of that moment, counter and slot. Raises ValueError when a part does not fit."""
-    if not 0 <= counter < COUNTERS_MAX or not 0 <= slot < SLOTS_MAX:
-        raise ValueError(f"counter {counter} or slot {slot} does not fit a ballot")
-    ballot = ((unix_ms - EPOCH_MS) << _MS_SHIFT) | (counter << SLOT_BITS) | slot
+    if not 0 <= counter < COUNTERS_MAX or not 0 <= node_id < NODE_IDS_MAX:
+        raise ValueError(f"counter {counter} or slot {node_id} does not fit a ballot")
+    ballot = ((unix_ms - EPOCH_MS) << _MS_SHIFT) | (counter << NODE_ID_BITS) | node_id
     if not 0 < ballot <= BALLOT_MAX:
         raise ValueError(f"{unix_ms} ms is outside the years that a ballot can hold")
     return ballot
@@ -45,9 +45,9 @@ def unix_ms_of(ballot: int) -> int:
     return (ballot >> _MS_SHIFT) + EPOCH_MS
 
 
-def slot_of(ballot: int) -> int:
+def node_id_of(ballot: int) -> int:
     """The slot of the node that issued the ballot."""
-    return ballot & (SLOTS_MAX - 1)
+    return ballot & (NODE_IDS_MAX - 1)
 
 
 def version_text(ballot: int) -> str:

@@ -79,7 +79,7 @@ class Row(msgspec.Struct, frozen=True, array_like=True, gc=False):
     promised: int
     ballot: int
     """NONE where there is only a promise."""
-    origin: int
+    version: int
     tombstone: bool
     """A deletion; False for a promise alone."""
     expires_at_ms: int

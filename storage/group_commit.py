@@ -127,14 +127,14 @@ class GroupCommit:
 
     def keep(self, key: bytes, record: Record) -> int:
         """Keeps the record aside; the ticket of its batch."""
-        kept = (key, record.origin)
+        kept = (key, record.version)
         self._pending.forget.discard(kept)
         self._pending.keep[kept] = record
         return self._put()
 
-    def forget(self, key: bytes, origin: int) -> int:
+    def forget(self, key: bytes, version: int) -> int:
         """Drops the record kept aside, if there is one; the ticket of its batch."""
-        kept = (key, origin)
+        kept = (key, version)
         self._pending.keep.pop(kept, None)
         self._pending.forget.add(kept)
         return self._put()

@@ -32,8 +32,8 @@ class Lineage(msgspec.Struct, frozen=True, array_like=True, gc=False):
     the record supersede more weak writes.
     """
 
-    value_origin: Ballot
-    root_origin: Ballot
+    value_version: Ballot
+    root_version: Ballot
 
 
 class Record(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -41,7 +41,7 @@ class Record(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     ballot: Ballot
     """Accepted under this ballot."""
-    origin: Ballot
+    version: Ballot
     """The ballot under which this value was first proposed: the version that applications see."""
     weak: bool
     """Written by a weak or eventual request, without prepare."""
@@ -60,20 +60,20 @@ class Record(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The key's recent retry-safe writes and their results."""
 
     @property
-    def value_origin(self) -> int:
+    def value_version(self) -> int:
         """The origin of the write that gave the key this value. A touch changes `origin`, but not this."""
-        return self.origin if self.lineage is None else self.lineage.value_origin
+        return self.version if self.lineage is None else self.lineage.value_version
 
     @property
-    def root_origin(self) -> int:
+    def root_version(self) -> int:
         """The origin of the latest write that replaced the value without reading it."""
-        return self.origin if self.lineage is None else self.lineage.root_origin
+        return self.version if self.lineage is None else self.lineage.root_version
 
     def derived_from(self, base: Record | None, *, keeps_value: bool = False) -> Record:
         """Return this record marked as the result of an edit that read `base`. A touch sets `keeps_value`."""
         if base is None:
-            return replace(self, lineage=Lineage(self.origin, NONE))
-        return replace(self, lineage=Lineage(base.value_origin if keeps_value else self.origin, base.root_origin))
+            return replace(self, lineage=Lineage(self.version, NONE))
+        return replace(self, lineage=Lineage(base.value_version if keeps_value else self.version, base.root_version))
 
     def under(self, ballot: int, weak: bool) -> Record:
         """The same write, proposed again under another ballot: origin and value stay."""
@@ -131,9 +131,9 @@ class ReplicaState(msgspec.Struct, frozen=True, array_like=True, gc=False):
         return self.record.ballot if self.record is not None else NONE
 
     @property
-    def origin(self) -> int:
+    def version(self) -> int:
         """The origin of the record; where there is none, the floor: nothing as old may come back."""
-        return self.record.origin if self.record is not None else self.floor
+        return self.record.version if self.record is not None else self.floor
 
 
 class Hint(msgspec.Struct, frozen=True, array_like=True, gc=False):

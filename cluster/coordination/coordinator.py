@@ -76,7 +76,7 @@ class Coordinator:
         replica: Replica,
         fitness: NodeHealth,
         topology: Callable[[], Topology],
-        own_slot: int,
+        own_id: int,
         weak_writer: WeakWriter,
         primary: Primary,
     ) -> None:
@@ -84,7 +84,7 @@ class Coordinator:
         self._replica = replica
         self._fitness = fitness
         self._topology = topology
-        self._own_slot = own_slot
+        self._own_id = own_id
         self._is_readable = context.peer_health.is_readable
         self._weak_writer = weak_writer
         self._primary = primary
@@ -169,9 +169,9 @@ class Coordinator:
             return
         primaries: dict[tuple[tuple[int, ...], bool], int | Unavailable] = {}
         places_of: dict[int | Unavailable, list[int]] = {}
-        for place, slots in zip(places, topology.replicas_of_each([changes[at][0] for at in places]), strict=True):
+        for place, node_ids in zip(places, topology.replicas_of_each([changes[at][0] for at in places]), strict=True):
             key, change = changes[place]
-            kind = slots, change_needs_room(key, change)
+            kind = node_ids, change_needs_room(key, change)
             if (primary := primaries.get(kind)) is None:
                 primary = primaries[kind] = self._primary_for(kind, batch.needed, refused_by)
             if type(change) is Put and change.value is not None and len(change.value) > TOGETHER_BYTES_MAX:
@@ -187,7 +187,7 @@ class Coordinator:
         """Who is to propose a change of a key with these replicas, by whether it needs room on their disks; or why
         nobody is: too few of them seem able to take it."""
         alive = self._context.peer_health.writable(*kind)
-        willing = [slot for slot in alive if slot not in refused_by] if refused_by else alive
+        willing = [node_id for node_id in alive if node_id not in refused_by] if refused_by else alive
         if willing and (len(alive) >= needed or len(alive) == len(kind[0])):  # N may have fallen since it was asked
             return willing[0]
         return Unavailable(needed, len(willing), self._topology().names(willing))
@@ -195,7 +195,7 @@ class Coordinator:
     def _hand_over(
         self, primary: int | Unavailable, batch: Batch, places: Sequence[int], refused_by: tuple[int, ...]
     ) -> None:
-        if primary == self._own_slot:
+        if primary == self._own_id:
             self._primary.submit(batch, places)
         elif isinstance(primary, Unavailable):
             safely(batch.on_outcomes, [(place, primary) for place in places])
@@ -215,25 +215,27 @@ class Coordinator:
         """The same; on_outcome is called once, maybe before this returns."""
         topology = self._topology()
         partition = partition_of(request.key, topology.partitions)
-        slots = topology.replica_slots[partition]
-        own = self._own_slot
+        node_ids = topology.replica_ids[partition]
+        own = self._own_id
         votes = len if topology.move is None else topology.votes[partition]
         if request.needed > topology.n or (request.level is Level.STRONG and request.needed < topology.majority):
             request = replace(request, needed=fitted(request.level, topology.n, request.needed))
         may_be_alone = request.level is not Level.STRONG and request.needed == 1
-        if may_be_alone and own in slots and votes((own,)) and self._is_readable(own):
+        if may_be_alone and own in node_ids and votes((own,)) and self._is_readable(own):
             state = self._replica.peek_committed(request.key)
             if state is not None:
-                self.end_weak_read(request, state.record, (topology.by_slot[own].name,), request.timeout_s, on_outcome)
+                self.end_weak_read(
+                    request, state.record, (topology.by_node_id[own].name,), request.timeout_s, on_outcome
+                )
                 return
-        alive = self._nearest_first(slots)
+        alive = self._nearest_first(node_ids)
         if votes(alive) < request.needed:
             on_outcome(Unavailable(request.needed, votes(alive), topology.names(alive)))
             return
         if votes is not len:  # first those who count in both sets, last those who may not have the key yet
             sets = topology.sets[partition]
-            alive = tuple(sorted(alive, key=lambda slot: [slot not in one for one in sets]))
-        reading = _Reading(self, topology, request, slots, alive, on_outcome)
+            alive = tuple(sorted(alive, key=lambda node_id: [node_id not in one for one in sets]))
+        reading = _Reading(self, topology, request, node_ids, alive, on_outcome)
         are_two_enough = request.needed == topology.majority == 2 and len(alive) > 1 and votes(alive[:2]) >= 2
         if request.level is Level.STRONG and are_two_enough and alive[0] == own:
             state = self._replica.vouched_for(request.key)
@@ -276,7 +278,7 @@ class Coordinator:
             found = await self.read(ReadRequest(key, Level.STRONG, self._topology().majority, timeout_s))
             if isinstance(found, Found) and (seen := highest_seen(found.record, fence)) > fence.number:
                 there = found.record if found.record is not None and found.record.value is not None else None
-                version = there.origin if there is not None else None
+                version = there.version if there is not None else None
                 return Conflict(version, found.acks, found.replicas, fence=seen)
         return refusal
 
@@ -326,36 +328,36 @@ class Coordinator:
             deadline_s = self._context.clock.monotonic_s() + SETTLE_S
             self.submit_one(key, settle(self._context), majority, deadline_s, lambda _: self._settling.discard(key))
 
-    def _nearest_first(self, slots: tuple[int, ...]) -> tuple[int, ...]:
+    def _nearest_first(self, node_ids: tuple[int, ...]) -> tuple[int, ...]:
         """The live replicas: this node first if it is one, the others in turn, so that they share the reading."""
-        own = self._own_slot
+        own = self._own_id
         is_readable = self._is_readable
-        others = [slot for slot in slots if slot != own and is_readable(slot)]
+        others = [node_id for node_id in node_ids if node_id != own and is_readable(node_id)]
         if len(others) > 1:
             self._turn += 1
             cut = self._turn % len(others)
             others = others[cut:] + others[:cut]
-        return (own, *others) if own in slots and is_readable(own) else tuple(others)
+        return (own, *others) if own in node_ids and is_readable(own) else tuple(others)
 
 
 class _Reading:
     """One read on its way."""
 
-    __slots__ = ("_alive", "_coordinator", "_on_outcome", "_read", "_request", "_slots", "_topology", "deadline_s")
+    __slots__ = ("_alive", "_coordinator", "_node_ids", "_on_outcome", "_read", "_request", "_topology", "deadline_s")
 
     def __init__(
         self,
         coordinator: Coordinator,
         topology: Topology,
         request: ReadRequest,
-        slots: tuple[int, ...],
+        node_ids: tuple[int, ...],
         alive: tuple[int, ...],
         on_outcome: Callable[[ReadOutcome], None],
     ) -> None:
         self._coordinator = coordinator
         self._topology = topology
         self._request = request
-        self._slots = slots
+        self._node_ids = node_ids
         self._on_outcome = on_outcome
         self.deadline_s = coordinator._context.clock.monotonic_s() + request.timeout_s
         self._alive = alive
@@ -365,7 +367,7 @@ class _Reading:
         coordinator = self._coordinator
         if record is not None:
             coordinator._context.ballots.absorb(record.ballot)
-        safely(self._on_outcome, Found(record, 2, self._topology.names((coordinator._own_slot, other))))
+        safely(self._on_outcome, Found(record, 2, self._topology.names((coordinator._own_id, other))))
 
     def start(self) -> None:
         """Begins a conversation of its own."""
@@ -384,10 +386,10 @@ class _Reading:
         if request.level is Level.STRONG:
             self._read = StrongRead(key, majority=topology.majority, needed=needed, first=first, votes=votes)
         else:
-            at_once = alive if request.level is Level.EVENTUAL and coordinator._own_slot not in alive else first
+            at_once = alive if request.level is Level.EVENTUAL and coordinator._own_id not in alive else first
             self._read = WeakRead(key, needed=needed, first=at_once, votes=votes)
         ProtocolDriver(
-            context, key, self._read.run(), self._slots, self.deadline_s, self._ended, self._expired, topology
+            context, key, self._read.run(), self._node_ids, self.deadline_s, self._ended, self._expired, topology
         ).start()
 
     def _ended(self, end: Agreed | Newest | NeedsSettling) -> None:
@@ -397,7 +399,7 @@ class _Reading:
             majority = self._topology.majority
             context.submit(self._request.key, change, majority, self.deadline_s, self._settled)
             return
-        names = self._topology.names(end.slots)
+        names = self._topology.names(end.node_ids)
         if end.record is not None:  # whoever read it here and writes here next means to replace it
             context.ballots.absorb(end.record.ballot)
         if isinstance(end, Newest):

@@ -131,7 +131,7 @@ class ProtocolDriver(HasDeadline):
         context: ProtocolContext,
         key: bytes,
         steps: Generator[Step, Replies, Any],
-        slots: tuple[int, ...],
+        node_ids: tuple[int, ...],
         deadline_s: float,
         on_end: Callable[[Any], None],
         on_expire: Callable[[], None],
@@ -149,7 +149,7 @@ class ProtocolDriver(HasDeadline):
         self._context = context
         self._key = key
         self._steps = steps
-        self._slots = slots
+        self._node_ids = node_ids
         self.deadline_s = deadline_s
         self._wait_s = SLOW_REPLICA_S
         self._on_end = on_end
@@ -210,16 +210,16 @@ class ProtocolDriver(HasDeadline):
         if self.epoch < context.epoch - 1:  # nobody serves it any more
             self.deadline_s = context.clock.monotonic_s()
             return
-        slots = ask.slots or self._slots
-        self._round = round_ = _Round(self, ask, quorum_of(ask.needed, slots, self._votes))
+        node_ids = ask.node_ids or self._node_ids
+        self._round = round_ = _Round(self, ask, quorum_of(ask.needed, node_ids, self._votes))
         if ask.hedge or ask.linger:
             self.slow_after_s = context.clock.monotonic_s() + self._wait_s
-        for slot in slots:
+        for node_id in node_ids:
             request = ask.request
-            if slot == ask.value_from:
+            if node_id == ask.value_from:
                 assert type(request) is Read
                 request = Read(request.key, value=True)
-            context.transport.send(slot, context.under(self.epoch, request), round_.on_answer)
+            context.transport.send(node_id, context.under(self.epoch, request), round_.on_answer)
 
     def _pause(self, pause: Pause) -> None:
         longest = min(BACKOFF_S_MIN * 2.0 ** min(pause.attempt, 64), BACKOFF_S_MAX)
@@ -246,15 +246,15 @@ class _Round:
         self.quorum = quorum
         self.answers: Replies = []
 
-    def on_answer(self, slot: int, answer: PeerResult) -> None:
+    def on_answer(self, node_id: int, answer: PeerResult) -> None:
         """Counts it; resumes the conversation once the vote is decided."""
         if type(answer) is Refused:  # late or not: the clock absorbs every ballot that it is told
             self.drive._context.ballots.absorb(answer.highest)
         if self.drive._round is not self:
             return
-        self.answers.append((slot, answer))
+        self.answers.append((node_id, answer))
         is_granted = type(answer) is self.grant if self.grants is None else self.grants(answer)
-        verdict = self.quorum.add(is_granted, slot)
+        verdict = self.quorum.add(is_granted, node_id)
         if verdict is VoteResult.PENDING:
             return
         waits = self.ask.linger if verdict is VoteResult.ACHIEVED else self.ask.hear_out

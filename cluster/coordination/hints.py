@@ -64,13 +64,13 @@ log = structlog.get_logger()
 class _Kept:
     """What memory knows of a hint."""
 
-    __slots__ = ("is_kept_aside", "is_sole", "origin", "partition", "size", "targets")
+    __slots__ = ("is_kept_aside", "is_sole", "partition", "size", "targets", "version")
 
     def __init__(self, hint: Hint, partition: int) -> None:
         self.targets = hint.targets
         self.is_sole = hint.sole
         self.partition = partition
-        self.origin = hint.record.origin
+        self.version = hint.record.version
         self.size = size_of(hint.key, hint.record)
         self.is_kept_aside = False
 
@@ -86,7 +86,7 @@ class Hints:
         tasks: Tasks,
         *,
         topology: Callable[[], Topology],
-        own_slot: int,
+        own_id: int,
         partition_of: Callable[[bytes], int],
         keep_aside: KeepAside,
         kept_aside: Callable[[], tuple[int, int]],
@@ -101,13 +101,13 @@ class Hints:
         self._keep_aside = keep_aside
         self._kept_aside = kept_aside
         self._topology = topology
-        self._own_slot = own_slot
+        self._own_id = own_id
         self.bytes_max = bytes_max
         self._kept: dict[int, _Kept] = {}
         self._droppable: OrderedDict[int, None] = OrderedDict()
         self._waiting: dict[int, OrderedDict[int, None]] = {}
         self._replaying: set[int] = set()
-        self._origins = OldestOrigins()
+        self._versions = OldestOrigins()
         self._last_number = 0
         self._says_full = False
         self._droppable_bytes = 0
@@ -142,7 +142,7 @@ class Hints:
         number = self._last_number
         hint = Hint(key, record, targets, sole)
         self._add(number, hint)
-        safely(self.on_added, self._kept[number].partition, record.origin)
+        safely(self.on_added, self._kept[number].partition, record.version)
         ticket = self._commits.hint(number, hint)
         self._commits.when(ticket, partial(self._may_be_sent, number))
         self._commits.when(ticket, stored)
@@ -172,7 +172,7 @@ class Hints:
 
     def _add(self, number: int, hint: Hint) -> None:
         kept = self._kept[number] = _Kept(hint, self._partition_of(hint.key))
-        self._origins.add(kept.partition, number, kept.origin)
+        self._versions.add(kept.partition, number, kept.version)
         self.size_bytes += kept.size
         if not kept.is_sole:
             self._let_go(number, kept)
@@ -189,11 +189,11 @@ class Hints:
         if kept is None:
             return
         targets = self._targets_now(kept)
-        for slot in set(kept.targets).difference(targets):
-            self._waiting.get(slot, OrderedDict()).pop(number, None)
+        for node_id in set(kept.targets).difference(targets):
+            self._waiting.get(node_id, OrderedDict()).pop(number, None)
         kept.targets = targets
-        for slot in targets:
-            self._waiting.setdefault(slot, OrderedDict())[number] = None
+        for node_id in targets:
+            self._waiting.setdefault(node_id, OrderedDict())[number] = None
         if not targets:
             self._forget(number)
 
@@ -202,9 +202,11 @@ class Hints:
         topology = self._topology()
         if not topology.is_changed:
             return kept.targets
-        lasting = tuple(slot for slot in kept.targets if all(slot in one for one in topology.sets[kept.partition]))
+        lasting = tuple(
+            node_id for node_id in kept.targets if all(node_id in one for one in topology.sets[kept.partition])
+        )
         is_astray = MERGED in kept.targets or (kept.is_sole and lasting != kept.targets)
-        return (MERGED,) if is_astray or self._own_slot in topology.leaving else lasting
+        return (MERGED,) if is_astray or self._own_id in topology.leaving else lasting
 
     def address_anew(self) -> None:
         """The topology is another one."""
@@ -213,14 +215,14 @@ class Hints:
 
     def _forget(self, number: int) -> None:
         kept = self._kept.pop(number)
-        self._origins.remove(kept.partition, number)
+        self._versions.remove(kept.partition, number)
         self.size_bytes -= kept.size
         if not kept.is_sole:
             del self._droppable[number]
             self._droppable_bytes -= kept.size
-        for slot in kept.targets:
-            if slot in self._waiting:
-                self._waiting[slot].pop(number, None)
+        for node_id in kept.targets:
+            if node_id in self._waiting:
+                self._waiting[node_id].pop(number, None)
         self._commits.drop_hint(number)
 
     def _drop_damaged(self, page: HintPage) -> None:
@@ -236,32 +238,32 @@ class Hints:
     async def run(self) -> None:
         """Replays, for ever: to each target that is writable, whatever becomes of the others."""
         while True:
-            for slot, waiting in self._waiting.items():
-                if waiting and slot not in self._replaying and self._is_there(slot):
-                    self._replaying.add(slot)
-                    self._tasks.spawn(self._replay(slot), "replay hints")
+            for node_id, waiting in self._waiting.items():
+                if waiting and node_id not in self._replaying and self._is_there(node_id):
+                    self._replaying.add(node_id)
+                    self._tasks.spawn(self._replay(node_id), "replay hints")
             await asyncio.sleep(INTERVAL_S)
 
-    def _is_there(self, slot: int) -> bool:
-        return slot == MERGED or self._context.peer_health.is_writable(slot)
+    def _is_there(self, node_id: int) -> bool:
+        return node_id == MERGED or self._context.peer_health.is_writable(node_id)
 
-    async def _replay(self, slot: int) -> None:
+    async def _replay(self, node_id: int) -> None:
         """One pass over what waits for a target."""
-        numbers = deque(sorted(self._waiting[slot]))
+        numbers = deque(sorted(self._waiting[node_id]))
         try:
-            while numbers and self._is_there(slot) and self._kept_aside()[0] < MERGES_MAX:
+            while numbers and self._is_there(node_id) and self._kept_aside()[0] < MERGES_MAX:
                 began_s = self._context.clock.monotonic_s()
-                batch = await self._read_first(slot, numbers)
-                if batch and not await self._deliver(slot, batch):
+                batch = await self._read_first(node_id, numbers)
+                if batch and not await self._deliver(node_id, batch):
                     return
                 due_s = began_s + len(batch) / RATE_PER_S
                 await asyncio.sleep(max(due_s - self._context.clock.monotonic_s(), 0.0))
         except StorageError as error:
             log.error("hints can't be read", error=str(error))
         finally:
-            self._replaying.discard(slot)
+            self._replaying.discard(node_id)
 
-    async def _read_first(self, slot: int, numbers: deque[int]) -> dict[int, Hint]:
+    async def _read_first(self, node_id: int, numbers: deque[int]) -> dict[int, Hint]:
         """Takes the first of these numbers away and gives their hints: those that still wait for this target."""
         page = await self._engine.hints(numbers[0] - 1, IN_FLIGHT, PAGE_BYTES)
         self._drop_damaged(page)
@@ -269,7 +271,7 @@ class Hints:
         batch: dict[int, Hint] = {}
         while numbers and numbers[0] <= last:
             number = numbers.popleft()
-            if number not in self._waiting[slot]:
+            if number not in self._waiting[node_id]:
                 continue
             if number in page.hints:
                 batch[number] = page.hints[number]
@@ -278,51 +280,53 @@ class Hints:
                 self._forget(number)
         return batch
 
-    async def _deliver(self, slot: int, hints: Mapping[int, Hint]) -> bool:
+    async def _deliver(self, node_id: int, hints: Mapping[int, Hint]) -> bool:
         """Sends them all and waits for what comes. False when the target is better left alone for a while."""
-        if slot == MERGED:
+        if node_id == MERGED:
             for number, hint in hints.items():
-                self._refused(number, slot, hint)
+                self._refused(number, node_id, hint)
             return True
         loop = asyncio.get_running_loop()
         answered = list[asyncio.Future[bool]]()
         for number, hint in hints.items():
             accept = Accept(hint.key, hint.record, NONE, yielding=True)
             answered.append(loop.create_future())
-            self._context.transport.send(slot, accept, partial(self._answered, answered[-1], number, hint))
+            self._context.transport.send(node_id, accept, partial(self._answered, answered[-1], number, hint))
         _, silent = await asyncio.wait(answered, timeout=ANSWER_S)
         return not silent and any(one.result() for one in answered)
 
-    def _answered(self, answered: asyncio.Future[bool], number: int, hint: Hint, slot: int, answer: PeerResult) -> None:
+    def _answered(
+        self, answered: asyncio.Future[bool], number: int, hint: Hint, node_id: int, answer: PeerResult
+    ) -> None:
         """answered: is told whether the target needs the hint no longer. It may come late, and counts all the same."""
         is_taken_now = type(answer) is Accepted or is_taken(answer, hint.record)
         if is_taken_now:
-            self._done(number, slot, hint)
+            self._done(number, node_id, hint)
         elif type(answer) is Refused:
-            self._refused(number, slot, hint)
+            self._refused(number, node_id, hint)
         settle(answered, is_taken_now or type(answer) is Refused)
 
-    def _refused(self, number: int, slot: int, hint: Hint) -> None:
+    def _refused(self, number: int, node_id: int, hint: Hint) -> None:
         """A promise, or a strong record, is in the way: the write has to be merged."""
         kept = self._kept.get(number)
         if kept is None:
             return
         # Not before it is on disk there: at no moment may neither of the two know of it.
-        done = partial(self._done, number, slot, hint)
+        done = partial(self._done, number, node_id, hint)
         if kept.is_kept_aside:
             self._commits.when(self._commits.ticket, done)
         else:
             kept.is_kept_aside = True
             self._keep_aside(hint.key, hint.record, done)
 
-    def _done(self, number: int, slot: int, hint: Hint) -> None:
+    def _done(self, number: int, node_id: int, hint: Hint) -> None:
         """This target needs it no longer."""
         kept = self._kept.get(number)
-        if kept is None or slot not in kept.targets:
+        if kept is None or node_id not in kept.targets:
             return
         self.delivered += 1
-        kept.targets = tuple(target for target in kept.targets if target != slot)
-        self._waiting[slot].pop(number, None)
+        kept.targets = tuple(target for target in kept.targets if target != node_id)
+        self._waiting[node_id].pop(number, None)
         if not kept.targets:
             self._forget(number)
             return
@@ -343,16 +347,16 @@ class Hints:
 
     def oldest(self, partition: int) -> int | None:
         """The lowest origin of which a hint is kept in this partition; None when there is none."""
-        return self._origins.oldest(partition)
+        return self._versions.oldest(partition)
 
     def per_target(self) -> dict[int, int]:
         """How many wait for each slot."""
-        return {slot: len(waiting) for slot, waiting in self._waiting.items() if waiting and slot != MERGED}
+        return {node_id: len(waiting) for node_id, waiting in self._waiting.items() if waiting and node_id != MERGED}
 
     def oldest_age_s(self, now_ms: int) -> float:
         """How long ago the write was made that has waited longest; 0 when none waits."""
         firsts = [next(iter(waiting)) for waiting in self._waiting.values() if waiting]
-        oldest_ms = min((unix_ms_of(self._kept[number].origin) for number in firsts), default=now_ms)
+        oldest_ms = min((unix_ms_of(self._kept[number].version) for number in firsts), default=now_ms)
         return max(now_ms - oldest_ms, 0) / 1000
 
 
@@ -361,5 +365,5 @@ def size_of(key: bytes, record: Record) -> int:
     return OVERHEAD_BYTES + len(key) + len(record.value or b"")
 
 
-def _nobody_cares(partition: int, origin: int) -> None:
+def _nobody_cares(partition: int, version: int) -> None:
     """Until somebody does."""

@@ -16,9 +16,9 @@ class OldestOrigins:
     def __init__(self) -> None:
         self._of: defaultdict[int, dict[Hashable, int]] = defaultdict(dict)
 
-    def add(self, partition: int, name: Hashable, origin: int) -> None:
+    def add(self, partition: int, name: Hashable, version: int) -> None:
         """From now on a write with this origin is kept."""
-        self._of[partition][name] = origin
+        self._of[partition][name] = version
 
     def remove(self, partition: int, name: Hashable) -> None:
         """It is kept no longer."""

@@ -33,13 +33,13 @@ class NodeServices:
     health: NodeHealth
     tasks: Tasks
     topology: Callable[[], Topology]
-    slot: int
+    node_id: int
     """The id of this node."""
 
     def holds_partition(self, partition: int) -> bool:
         """Whether this node has a replica of the partition; False for one that is not there."""
-        sets = self.topology().replica_slots
-        return 0 <= partition < len(sets) and self.slot in sets[partition]
+        sets = self.topology().replica_ids
+        return 0 <= partition < len(sets) and self.node_id in sets[partition]
 
     def no_replica_reason(self, partition: int) -> str | None:
         """That it has none, in words; None where it has one."""
@@ -52,7 +52,7 @@ class NodeServices:
             partition: Something long that has to be wrapped because it goes on and on beyond the limit of one hundred
                 and twenty columns.
         """
-        return tuple(slot for slot in self.topology().replica_slots[partition] if slot != self.slot)
+        return tuple(node_id for node_id in self.topology().replica_ids[partition] if node_id != self.node_id)
 
     async def ballots_durable(self) -> None:
         """Returns when every ballot given out so far may leave this node."""

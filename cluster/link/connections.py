@@ -134,7 +134,7 @@ class Dialler:
         """
         connection = self._connection
         if connection is None or not connection.take(request, on_answer, encoded):
-            asyncio.get_running_loop().call_soon(on_answer, self.peer.slot, LOST_UNSENT)
+            asyncio.get_running_loop().call_soon(on_answer, self.peer.node_id, LOST_UNSENT)
 
     def flush(self) -> None:
         """Sends what is queued, under the epoch in which it was."""
@@ -180,7 +180,7 @@ class Dialler:
     def _retry_s_max(self) -> float:
         if self.refusal:
             return REFUSED_RETRY_S_MAX
-        return FOUNDER_RETRY_S_MAX if self.peer.slot == 0 and self._home.topology().is_changed else RETRY_S_MAX
+        return FOUNDER_RETRY_S_MAX if self.peer.node_id == 0 and self._home.topology().is_changed else RETRY_S_MAX
 
     async def _connect_once(self) -> str:
         """Connects, serves until the connection ends, and says why it ended."""
@@ -189,7 +189,7 @@ class Dialler:
         if reason is not None:
             return reason
         self._connection = connection
-        self._on_heard(self.peer.slot)
+        self._on_heard(self.peer.node_id)
         self._said = ""
         log.info("connected to peer", peer=self.peer.name)
         try:
@@ -202,7 +202,7 @@ class Dialler:
             raise
         finally:
             self._connection = None
-            self._on_down(self.peer.slot)
+            self._on_down(self.peer.node_id)
 
     async def _shake_hands(self, connection: _Outgoing, timeout_s: float) -> str | None:
         """Connects and greets; why that failed, if it did."""
@@ -274,16 +274,16 @@ class _Outgoing(FramedConnection):
     def data_received(self, data: bytes) -> None:
         if self.is_ready:  # part of a long reply is a sign of life, too: on a slow network the rest may take a while
             self.heard_s = self._home.clock.monotonic_s()
-            self._dialler._on_heard(self._dialler.peer.slot)
+            self._dialler._on_heard(self._dialler.peer.node_id)
         super().data_received(data)
 
     def frame_received(self, frame: bytes | bytearray) -> None:
         if not self.is_ready:
             self._greet(frame)
             return
-        slot = self._dialler.peer.slot
+        node_id = self._dialler.peer.node_id
         replies = decode_replies(frame)
-        self._home.on_replies(slot, replies.boot, replies.commit_sequence)
+        self._home.on_replies(node_id, replies.boot, replies.commit_sequence)
         for number, reply in replies.items:
             if type(reply) is WrongEpoch:
                 self._home.hear_of(reply.topology)
@@ -294,7 +294,7 @@ class _Outgoing(FramedConnection):
                 del self._in_flight[number]
                 if wait is not None:
                     self._home.recorder.end(wait, self.heard_s, replies.sent_s)
-            safely(on_answer, slot, reply)
+            safely(on_answer, node_id, reply)
         if self._is_retired and not self._in_flight:
             self.fail(RENEWED)
 
@@ -340,20 +340,20 @@ class _Outgoing(FramedConnection):
     def _begin(self, identity: Identity) -> None:
         """The other side has let this one in."""
         dialler = self._dialler
-        reason = dialler._on_up(dialler.peer.slot, identity)
+        reason = dialler._on_up(dialler.peer.node_id, identity)
         if reason is not None:
             raise ProtocolError(reason)
         dialler.refusal = ""
         self.is_ready = True
         self.ready.set_result(None)
-        dialler._on_heard(dialler.peer.slot)
+        dialler._on_heard(dialler.peer.node_id)
 
     def take(self, request: Request, on_answer: OnAnswer, encoded: Raw | None = None) -> bool:
         """Queues the request; False when it can't leave."""
         if not self.is_ready or not self.is_writable or len(self._in_flight) >= IN_FLIGHT_MAX:
             return False
         self._next += 1
-        wait = self._home.recorder.sent(request, self._dialler.peer.slot, self._next, self._home.clock.monotonic_s())
+        wait = self._home.recorder.sent(request, self._dialler.peer.node_id, self._next, self._home.clock.monotonic_s())
         self._in_flight[self._next] = on_answer, wait
         if encoded is None:
             self.outbox.put(self._next, request, size_of(request))
@@ -387,7 +387,7 @@ class _Outgoing(FramedConnection):
         for on_answer, wait in waiting.values():
             if wait is not None:
                 self._home.recorder.end(wait, self._home.clock.monotonic_s())
-            loop.call_soon(partial(on_answer, self._dialler.peer.slot, LOST_SENT))
+            loop.call_soon(partial(on_answer, self._dialler.peer.node_id, LOST_SENT))
 
 
 class Listener:

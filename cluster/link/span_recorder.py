@@ -66,7 +66,7 @@ class Wait(msgspec.Struct, eq=False, gc=False):
     what: str
     keys: bytes
     began_s: float
-    slot: int = HERE
+    node_id: int = HERE
     number: int = 0
     """Of the message, on its connection."""
     ended_s: float = inf
@@ -106,11 +106,11 @@ class Recorder:
         self._open.add(wait := Wait(what, keys, now_s))
         return wait
 
-    def sent(self, request: messages.Request, slot: int, number: int, now_s: float) -> Wait | None:
+    def sent(self, request: messages.Request, node_id: int, number: int, now_s: float) -> Wait | None:
         """The same for a peer; None for a message that no application waits for."""
         if (noted := _NOTED.get(type(request))) is None:
             return None
-        self._open.add(wait := Wait(noted[0], noted[1](request), now_s, slot, number))
+        self._open.add(wait := Wait(noted[0], noted[1](request), now_s, node_id, number))
         return wait
 
     def end(self, wait: Wait, now_s: float, replied_s: float | None = None) -> None:

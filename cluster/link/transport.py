@@ -32,17 +32,17 @@ class Transport(Protocol):
     returns.
     """
 
-    def send(self, slot: int, request: Request, on_answer: OnAnswer) -> None:
+    def send(self, node_id: int, request: Request, on_answer: OnAnswer) -> None:
         """Sends the request to the node in that slot."""
 
-    def is_alive(self, slot: int) -> bool:
+    def is_alive(self, node_id: int) -> bool:
         """Whether the node seems worth sending to. Advice, never safety."""
 
 
-async def ask(transport: Transport, slot: int, request: Request, timeout_s: float) -> PeerResult:
+async def ask(transport: Transport, node_id: int, request: Request, timeout_s: float) -> PeerResult:
     """The answer to one request; Lost where none comes in time."""
     answered: asyncio.Future[PeerResult] = asyncio.get_running_loop().create_future()
-    transport.send(slot, request, lambda _, answer: settle(answered, answer))
+    transport.send(node_id, request, lambda _, answer: settle(answered, answer))
     try:
         async with asyncio.timeout(timeout_s):
             return await answered
@@ -62,17 +62,17 @@ class PeerTransport:
         self.detector = FailureDetector()
         self.identities: dict[int, Identity] = {}
         """Who answered last at each peer's address, by slot, of those that let this node in or were let in."""
-        self.on_new_process: Callable[[int], None] = lambda slot: None
+        self.on_new_process: Callable[[int], None] = lambda node_id: None
         """Called with the slot of a peer that has restarted, before any message is exchanged with its new process."""
-        self.slot = -1
+        self.node_id = -1
         self._alive: set[int] = set()
         self._last_accepts: tuple[AcceptMany | None, Raw] = (None, Raw())
         self._listener = Listener(home, self._on_hello)
 
-    async def start(self, host: str | Sequence[str], port: int, slot: int) -> None:
+    async def start(self, host: str | Sequence[str], port: int, node_id: int) -> None:
         """Listens and begins to dial. Raises OSError when the address can't be had."""
-        self.slot = slot
-        self._alive = {slot}
+        self.node_id = node_id
+        self._alive = {node_id}
         await self._listener.start(host, port)
         self.meet(self.home.topology())
         self._tasks.spawn(self._look_around_for_ever(), "look who is alive")
@@ -82,20 +82,22 @@ class PeerTransport:
 
         A member with a new address keeps the connection that it has, until it stops to move there.
         """
-        peers = topology.by_slot if self.slot in topology.by_slot else {}
-        for slot, dialler in list(self._diallers.items()):
+        peers = topology.by_node_id if self.node_id in topology.by_node_id else {}
+        for node_id, dialler in list(self._diallers.items()):
             dialler.flush()
-            if slot not in peers:
-                del self._diallers[slot]
-                self._dialling.pop(slot).cancel()
-                self._alive.discard(slot)
-            elif dialler.peer != peers[slot] or dialler.refusal:
-                dialler.peer = peers[slot]
+            if node_id not in peers:
+                del self._diallers[node_id]
+                self._dialling.pop(node_id).cancel()
+                self._alive.discard(node_id)
+            elif dialler.peer != peers[node_id] or dialler.refusal:
+                dialler.peer = peers[node_id]
                 dialler.dial_now()
-        for slot in peers.keys() - self._diallers.keys() - {self.slot}:
-            dialler = Dialler(peers[slot], self.home, on_heard=self._on_heard, on_up=self._on_up, on_down=self._on_down)
-            self._diallers[slot] = dialler
-            self._dialling[slot] = self._tasks.spawn(dialler.run(), f"dial {dialler.peer.name}")
+        for node_id in peers.keys() - self._diallers.keys() - {self.node_id}:
+            dialler = Dialler(
+                peers[node_id], self.home, on_heard=self._on_heard, on_up=self._on_up, on_down=self._on_down
+            )
+            self._diallers[node_id] = dialler
+            self._dialling[node_id] = self._tasks.spawn(dialler.run(), f"dial {dialler.peer.name}")
 
     async def _look_around_for_ever(self) -> None:
         pause_s = HEARTBEAT_INTERVAL_S / 2
@@ -110,16 +112,16 @@ class PeerTransport:
         """Stops listening. The diallers end with the node's tasks."""
         await self._listener.stop()
 
-    def send(self, slot: int, request: Request, on_answer: OnAnswer) -> None:
+    def send(self, node_id: int, request: Request, on_answer: OnAnswer) -> None:
         """See Transport."""
-        if slot == self.slot:
-            self.home.on_request(request, 0, on_answer, slot)
-        elif slot not in self._diallers:  # it has left, or this node has
-            asyncio.get_running_loop().call_soon(on_answer, slot, LOST_UNSENT)
+        if node_id == self.node_id:
+            self.home.on_request(request, 0, on_answer, node_id)
+        elif node_id not in self._diallers:  # it has left, or this node has
+            asyncio.get_running_loop().call_soon(on_answer, node_id, LOST_UNSENT)
         elif type(request) is AcceptMany:
-            self._diallers[slot].send(request, on_answer, self._encoded(request))
+            self._diallers[node_id].send(request, on_answer, self._encoded(request))
         else:
-            self._diallers[slot].send(request, on_answer)
+            self._diallers[node_id].send(request, on_answer)
 
     def _encoded(self, accepts: AcceptMany) -> Raw:
         """It goes to one peer after the other, and is encoded once."""
@@ -130,29 +132,31 @@ class PeerTransport:
             self._last_accepts = accepts, encoded
         return self._last_accepts[1]
 
-    def is_alive(self, slot: int) -> bool:
+    def is_alive(self, node_id: int) -> bool:
         """See Transport. Looked up several times a request, so it is worked out only now and then."""
-        return slot in self._alive
+        return node_id in self._alive
 
     def look_around(self) -> None:
         """Works out anew who seems alive; to be called several times a heartbeat."""
         now_s = self._clock.monotonic_s()
         is_up = self.is_connected
         is_alive = self.detector.is_alive
-        self._alive = {slot for slot in self._diallers if is_up(slot) and is_alive(slot, now_s)} | {self.slot}
+        self._alive = {node_id for node_id in self._diallers if is_up(node_id) and is_alive(node_id, now_s)} | {
+            self.node_id
+        }
 
-    def is_connected(self, slot: int) -> bool:
+    def is_connected(self, node_id: int) -> bool:
         """Whether there is a connection to that node, silent or not."""
-        return slot == self.slot or (slot in self._diallers and self._diallers[slot].is_up)
+        return node_id == self.node_id or (node_id in self._diallers and self._diallers[node_id].is_up)
 
-    def _on_heard(self, slot: int) -> None:
-        self.detector.heard(slot, self._clock.monotonic_s())
-        if slot not in self._alive:
+    def _on_heard(self, node_id: int) -> None:
+        self.detector.heard(node_id, self._clock.monotonic_s())
+        if node_id not in self._alive:
             self.look_around()
 
-    def _on_down(self, slot: int) -> None:
-        self.detector.gone(slot)
-        self._alive.discard(slot)
+    def _on_down(self, node_id: int) -> None:
+        self.detector.gone(node_id)
+        self._alive.discard(node_id)
 
     def refusals(self) -> dict[str, list[str]]:
         """Why this node was refused when it called last, and by whom."""
@@ -185,7 +189,7 @@ class PeerTransport:
         dialler = next((one for one in self._diallers.values() if one.peer.name == identity.name), None)
         if dialler is None:
             decided(f"{identity.name} is no member of this cluster")
-        elif identity.is_of(self.identities.get(dialler.peer.slot)):
+        elif identity.is_of(self.identities.get(dialler.peer.node_id)):
             decided(self._let_in(dialler, identity))
         else:
             self._tasks.spawn(self._look_who_it_is(dialler, identity, decided), f"look who {identity.name} is")
@@ -197,18 +201,18 @@ class PeerTransport:
         decided(reason or self._let_in(dialler, identity))
 
     def _let_in(self, dialler: Dialler, identity: Identity) -> str | None:
-        reason = self._on_up(dialler.peer.slot, identity)
+        reason = self._on_up(dialler.peer.node_id, identity)
         if reason is None:
             dialler.meet(identity)
             self._listener.part_from(identity)
         return reason
 
-    def _on_up(self, slot: int, identity: Identity) -> str | None:
+    def _on_up(self, node_id: int, identity: Identity) -> str | None:
         is_changed = identity.protocol >= MOVING_PROTOCOL  # its zone may be a new one; its topology will say so
         reason = None if is_changed else self.home.admit(identity.name, identity.zone)
         if reason is not None:
             return reason
-        if slot in self.identities and not identity.is_of(self.identities[slot]):
-            self.on_new_process(slot)
-        self.identities[slot] = identity
+        if node_id in self.identities and not identity.is_of(self.identities[node_id]):
+            self.on_new_process(node_id)
+        self.identities[node_id] = identity
         return None

@@ -138,7 +138,7 @@ class Keeper:
                 respond(token, LockNoted([(one.number, self._keep(one.key).add(one)) for one in announced]))
             case LockWithdraw(key=key):
                 if key in self._kept:
-                    self._kept[key].line.remove(request.slot, request.number)
+                    self._kept[key].line.remove(request.node_id, request.number)
                 respond(token, LockNoted([]))
             case LockLook(locks=locks):
                 lines = [self._look(key, value) for key, value in locks]
@@ -147,7 +147,7 @@ class Keeper:
     def _head(self, key: bytes) -> list[WaiterShown]:
         first = islice(self._kept[key].line, NAMED_MAX) if key in self._kept else ()
         name_of = self._topology().name_of
-        return [WaiterShown(one.wish.owner, name_of(one.slot), one.stamp // STAMPS_PER_MS) for one in first]
+        return [WaiterShown(one.wish.owner, name_of(one.node_id), one.stamp // STAMPS_PER_MS) for one in first]
 
     def _look(self, key: bytes, value: bytes) -> tuple[int, list[tuple[int, float]]]:
         state = decode(value)
@@ -186,40 +186,40 @@ class Keeper:
 
     def _muster(self, partition: int, mustered: asyncio.Future[None]) -> None:
         transport = self._context.transport
-        asked = {member.slot for member in self._topology().members if transport.is_alive(member.slot)}
+        asked = {member.node_id for member in self._topology().members if transport.is_alive(member.node_id)}
 
-        def answered(slot: int, answer: PeerResult) -> None:
+        def answered(node_id: int, answer: PeerResult) -> None:
             if isinstance(answer, LockMustered):
                 for waiting in answer.waiting:
                     self._keep(waiting.key).add(waiting)
-            asked.discard(slot)
+            asked.discard(node_id)
             if not asked:
                 settle(mustered, None)
 
-        for slot in list(asked):
-            transport.send(slot, LockMuster(partition), answered)
+        for node_id in list(asked):
+            transport.send(node_id, LockMuster(partition), answered)
 
     async def confirm(self, waiting: Waiting) -> bool | None:
         """Whether its client is still there; None where its node does not say."""
-        answer = await ask(self._context.transport, waiting.slot, LockConfirm(waiting.number), CONFIRM_S)
+        answer = await ask(self._context.transport, waiting.node_id, LockConfirm(waiting.number), CONFIRM_S)
         if isinstance(answer, LockAnswered):
             return answer.yes
-        self._silent_until_s[waiting.slot] = self._clock.monotonic_s() + SILENT_S
+        self._silent_until_s[waiting.node_id] = self._clock.monotonic_s() + SILENT_S
         return None
 
     def offer(self, waiting: Waiting, grant: Grant) -> None:
         """Tells its desk that its wish is granted; a grant that surely nobody is or was told of is given back."""
         offer = LockOffer(waiting.number, granted(grant, waiting.wish))
-        self._context.transport.send(waiting.slot, offer, partial(self._offered, waiting, grant))
+        self._context.transport.send(waiting.node_id, offer, partial(self._offered, waiting, grant))
 
-    def _offered(self, waiting: Waiting, grant: Grant, slot: int, answer: PeerResult) -> None:
+    def _offered(self, waiting: Waiting, grant: Grant, node_id: int, answer: PeerResult) -> None:
         is_told = answer.yes if isinstance(answer, LockAnswered) else None
         if is_told:
             return
         if is_told is None and (grant.renewals or (isinstance(answer, NoReply) and answer.sent)):
             # Its client may have been told: by this offer or, where the grant was found and not made, by another
             # keeper's, before its desk died. If not, its desk announces it again, and is offered the same grant.
-            log.info("a lock is granted, and nobody knows whether its holder was told", slot=slot)
+            log.info("a lock is granted, and nobody knows whether its holder was told", node_id=node_id)
             return
         kept = self._keep(waiting.key)
         kept.submit(partial(kept.give_back, grant))
@@ -227,15 +227,17 @@ class Keeper:
     def released(self, key: bytes, state: LockState | None) -> None:
         """Where another node has become its keeper meanwhile, those in that one's line would wait for a free lock."""
         if state is not None and len(state.grants) < state.permits and not self._registers.is_own(key):
-            for slot in self._topology().replicas_of(key):
-                self._context.transport.send(slot, LockLook([(key, encode(state))]), lambda *_: None)
+            for node_id in self._topology().replicas_of(key):
+                self._context.transport.send(node_id, LockLook([(key, encode(state))]), lambda *_: None)
 
     def silent(self) -> frozenset[int]:
         """The nodes whose waiters are passed over for now."""
         if not self._silent_until_s:
             return frozenset()
         now_s = self._clock.monotonic_s()
-        self._silent_until_s = {slot: until_s for slot, until_s in self._silent_until_s.items() if until_s > now_s}
+        self._silent_until_s = {
+            node_id: until_s for node_id, until_s in self._silent_until_s.items() if until_s > now_s
+        }
         return frozenset(self._silent_until_s)
 
     def seen(self, key: bytes) -> None:
@@ -270,9 +272,9 @@ class Keeper:
                 kept.submit(kept.expire)
 
     def _abdicate(self) -> None:
-        replica_slots = self._topology().replica_slots
+        replica_ids = self._topology().replica_ids
         for partition in list(self._reigns):
-            if not self._registers.leads(replica_slots[partition]):
+            if not self._registers.leads(replica_ids[partition]):
                 settle(self._reigns.pop(partition), None)
 
 
@@ -415,7 +417,7 @@ class KeptLock:
             if is_there:
                 return waiting
             if is_there is False:
-                self.line.remove(waiting.slot, waiting.number)
+                self.line.remove(waiting.node_id, waiting.number)
         return None
 
     async def _rest(self) -> None:
@@ -432,7 +434,7 @@ class KeptLock:
                 await self._wake.wait()
 
     def _give(self, waiting: Waiting, grant: Grant) -> None:
-        self.line.remove(waiting.slot, waiting.number)
+        self.line.remove(waiting.node_id, waiting.number)
         self._keeper.offer(waiting, grant)
 
     def _seen(self) -> None:

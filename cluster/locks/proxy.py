@@ -97,10 +97,10 @@ class _Waiter:
 class LockDesk:
     """Who waits for locks at this node, and the steps that its clients ask for."""
 
-    def __init__(self, context: ProtocolContext, topology: Callable[[], Topology], own_slot: int, tasks: Tasks) -> None:
+    def __init__(self, context: ProtocolContext, topology: Callable[[], Topology], own_id: int, tasks: Tasks) -> None:
         self._context = context
         self._topology = topology
-        self._own_slot = own_slot
+        self._own_id = own_id
         self._tasks = tasks
         self._clock = context.clock
         self._waiters: dict[int, _Waiter] = {}
@@ -124,7 +124,7 @@ class LockDesk:
         deadline_s = self._clock.monotonic_s() + wait_s
         self._numbers += 1
         stamp = max(1, self._clock.wall_ms() - round(waited_s * 1000)) * STAMPS_PER_MS if waited_s else 0
-        waiting = Waiting(key, self._own_slot, self._numbers, stamp, wish)
+        waiting = Waiting(key, self._own_id, self._numbers, stamp, wish)
         while True:
             waiter = _Waiter(waiting, client, wait_s > 0, self._clock.monotonic_s())
             left_s = deadline_s - waiter.confirmed_s if waiter.waits else timeout_s
@@ -164,7 +164,7 @@ class LockDesk:
         finally:
             is_told = number in self._told  # then the keeper knows
             if self._waiters.pop(number, None) is not None and waiter.keeper >= 0 and not is_told:
-                withdraw = LockWithdraw(waiter.waiting.key, self._own_slot, number)
+                withdraw = LockWithdraw(waiter.waiting.key, self._own_id, number)
                 self._context.transport.send(waiter.keeper, withdraw, _ignore)
 
     async def _fresh(self, waiter: _Waiter, granted: LockGranted, timeout_s: float) -> AcquireOutcome | None:
@@ -230,7 +230,7 @@ class LockDesk:
             acquire = LockAcquire(waiter.waiting, waiter.waits, int(budget_s * BUDGET_SHARE * 1000))
             self._context.transport.send(waiter.keeper, acquire, answered)
 
-        def answered(slot: int, answer: PeerResult) -> None:
+        def answered(node_id: int, answer: PeerResult) -> None:
             if isinstance(answer, LockEnded):
                 if waiter.asked == this or isinstance(answer.outcome, LockGranted):
                     self._answered(waiter, answer.outcome)
@@ -272,7 +272,7 @@ class LockDesk:
 
     def _placed(self, waiter: _Waiter, stamp: int) -> None:
         one = waiter.waiting
-        waiter.waiting = Waiting(one.key, one.slot, one.number, stamp, one.wish)
+        waiter.waiting = Waiting(one.key, one.node_id, one.number, stamp, one.wish)
 
     def _keepers(self, key: bytes) -> list[int] | Unavailable:
         """Whom to ask, in this order; why there is no use in asking."""
@@ -292,12 +292,12 @@ class LockDesk:
         majority = self._topology().majority
         deadline_s = self._clock.monotonic_s() + timeout_s
         may_be_done = False
-        for slot in candidates:
+        for node_id in candidates:
             left_s = deadline_s - self._clock.monotonic_s()
             if left_s <= 0:
                 break
             step = LockStep(key, token, is_release, int(left_s * BUDGET_SHARE * 1000))
-            answer = await self._answer(slot, step, deadline_s)
+            answer = await self._answer(node_id, step, deadline_s)
             if isinstance(answer, LockEnded):
                 outcome = answer.outcome
                 assert not isinstance(outcome, LockBusy | LockQueued)
@@ -307,24 +307,24 @@ class LockDesk:
             may_be_done = may_be_done or (isinstance(answer, NoReply) and answer.sent)
         return Unknown(majority, 0, (), None) if may_be_done else Unavailable(majority, 0, ())
 
-    async def _answer(self, slot: int, step: LockStep, deadline_s: float) -> PeerResult:
+    async def _answer(self, node_id: int, step: LockStep, deadline_s: float) -> PeerResult:
         """What comes from that node, until the deadline, or until it seems to have died."""
         answered: asyncio.Future[PeerResult] = asyncio.get_running_loop().create_future()
-        self._context.transport.send(slot, step, lambda _, answer: settle(answered, answer))
+        self._context.transport.send(node_id, step, lambda _, answer: settle(answered, answer))
 
         def look() -> float:
             left_s = deadline_s - self._clock.monotonic_s()
-            if left_s <= 0 or not self._is_there(slot):
+            if left_s <= 0 or not self._is_there(node_id):
                 settle(answered, NoReply(sent=True))
             return min(left_s, TICK_S)
 
         return await watched(answered, min(deadline_s - self._clock.monotonic_s(), TICK_S), look)
 
-    def _is_there(self, slot: int) -> bool:
+    def _is_there(self, node_id: int) -> bool:
         """One that stops still answers what it was asked."""
         roster = self._context.peer_health
-        is_finishing = roster.bars.get(slot) == HealthFlag.LEAVING and roster.is_readable(slot)
-        return is_finishing or roster.is_writable(slot, needs_room=False)
+        is_finishing = roster.bars.get(node_id) == HealthFlag.LEAVING and roster.is_readable(node_id)
+        return is_finishing or roster.is_writable(node_id, needs_room=False)
 
     def _give_back(self, key: bytes, token: bytes) -> None:
         """Nobody was told of this grant, if there is one."""
@@ -389,7 +389,7 @@ class LockDesk:
                 message = LockWaiting([waiter.waiting for waiter in some])
                 self._context.transport.send(keeper, message, partial(self._noted, some))
 
-    def _noted(self, waiters: list[_Waiter], slot: int, answer: PeerResult) -> None:
+    def _noted(self, waiters: list[_Waiter], node_id: int, answer: PeerResult) -> None:
         if isinstance(answer, LockNoted):
             for number, stamp in answer.stamps:
                 waiter = self._waiters.get(number)
@@ -400,5 +400,5 @@ class LockDesk:
                 waiter.keeper = -1  # it is told again at the next look
 
 
-def _ignore(slot: int, answer: PeerResult) -> None:
+def _ignore(node_id: int, answer: PeerResult) -> None:
     """Nothing follows from it."""

@@ -50,7 +50,7 @@ class ReplicatedRegisters:
         context: ProtocolContext,
         primary: Primary,
         topology: Callable[[], Topology],
-        own_slot: int,
+        own_id: int,
         read: Callable[[ReadRequest], Awaitable[ReadOutcome]],
     ) -> None:
         """read: the coordinator's."""
@@ -58,7 +58,7 @@ class ReplicatedRegisters:
         self.primary = primary
         self.read = read
         self.topology = topology
-        self._own_slot = own_slot
+        self._own_id = own_id
         self.has_retired = False
         """Whether this node stops: its changes travel then, as those of any node that is not the primary."""
 
@@ -75,9 +75,9 @@ class ReplicatedRegisters:
         """Whether this node is the key's primary, as far as it knows."""
         return self.leads(self.topology().replicas_of(key))
 
-    def leads(self, slots: Sequence[int]) -> bool:
+    def leads(self, node_ids: Sequence[int]) -> bool:
         """The same of a replica set."""
-        return not self.has_retired and self.context.peer_health.primary_of(slots) == self._own_slot
+        return not self.has_retired and self.context.peer_health.primary_of(node_ids) == self._own_id
 
 
 class ReplicatedRegister:
@@ -111,7 +111,7 @@ class ReplicatedRegister:
                 return Changed(before, is_new=False)
             condition = _ABSENT
             if record is not None and before is not None:
-                condition = Condition(ConditionKind.IF_VERSION, record.origin)
+                condition = Condition(ConditionKind.IF_VERSION, record.version)
             outcome = await self._propose(Put(after, CONTENT_TYPE, condition), deadline_s)
             if isinstance(outcome, Written):
                 return Changed(after, is_new=True)

@@ -53,7 +53,7 @@ class ClusterLocks:
         context: ProtocolContext,
         primary: Primary,
         topology: Callable[[], Topology],
-        own_slot: int,
+        own_id: int,
         tasks: Tasks,
         *,
         read: Callable[[ReadRequest], Awaitable[ReadOutcome]],
@@ -62,8 +62,8 @@ class ClusterLocks:
         self._context = context
         self._topology = topology
         self._page = page
-        self.registers = ReplicatedRegisters(context, primary, topology, own_slot, read)
-        self.desk = LockDesk(context, topology, own_slot, tasks)
+        self.registers = ReplicatedRegisters(context, primary, topology, own_id, read)
+        self.desk = LockDesk(context, topology, own_id, tasks)
         self.keeper = Keeper(self.registers, tasks)
 
     def handle(self, request: LockRequest, age_ms: int, why_unfit: str | None, respond: Respond, token: int) -> None:
@@ -159,12 +159,12 @@ class ClusterLocks:
             if keeper is not None and value:
                 by_keeper[keeper].append((key, value))
         looks: dict[bytes, _Look] = {}
-        for found in await asyncio.gather(*(self._look(slot, some, look_s) for slot, some in by_keeper.items())):
+        for found in await asyncio.gather(*(self._look(node_id, some, look_s) for node_id, some in by_keeper.items())):
             looks |= found
         return [_shown(name_of_lock(key), states[key], looks.get(key)) for key, _ in values]
 
-    async def _look(self, slot: int, locks: list[tuple[bytes, bytes]], look_s: float) -> dict[bytes, _Look]:
-        answer = await ask(self._context.transport, slot, LockLook(locks), look_s)
+    async def _look(self, node_id: int, locks: list[tuple[bytes, bytes]], look_s: float) -> dict[bytes, _Look]:
+        answer = await ask(self._context.transport, node_id, LockLook(locks), look_s)
         if not isinstance(answer, LocksLooked):
             return {}
         looks = zip(locks, answer.lines, answer.heads or [[] for _ in locks], strict=False)

@@ -31,10 +31,10 @@ class Line:
 
     def add(self, waiting: Waiting, now_s: float, now_ms: int) -> int:
         """Puts somebody in at its place, or at the end if it has none yet; its stamp. Adding twice changes nothing."""
-        name = waiting.slot, waiting.number
+        name = waiting.node_id, waiting.number
         if name in self._heard_s:
             self._heard_s[name] = now_s
-            return next(one.stamp for one in self._waiting if (one.slot, one.number) == name)
+            return next(one.stamp for one in self._waiting if (one.node_id, one.number) == name)
         stamp = waiting.stamp
         if not stamp:
             last = self._waiting[-1].stamp if self._waiting else 0
@@ -42,21 +42,21 @@ class Line:
         self._heard_s[name] = now_s
         insort(
             self._waiting,
-            Waiting(waiting.key, waiting.slot, waiting.number, stamp, waiting.wish),
+            Waiting(waiting.key, waiting.node_id, waiting.number, stamp, waiting.wish),
             key=lambda one: one.place,
         )
         return stamp
 
-    def remove(self, slot: int, number: int) -> None:
+    def remove(self, node_id: int, number: int) -> None:
         """It waits no longer; nothing happens if it did not."""
-        if self._heard_s.pop((slot, number), None) is not None:
-            self._waiting = [one for one in self._waiting if (one.slot, one.number) != (slot, number)]
+        if self._heard_s.pop((node_id, number), None) is not None:
+            self._waiting = [one for one in self._waiting if (one.node_id, one.number) != (node_id, number)]
 
     def first(self, now_s: float, silent: Collection[int]) -> Waiting | None:
         """Whose turn it is: the first whose node is not silent. Forgets those who were not heard of for long."""
         while self._waiting:
-            found = next((one for one in self._waiting if one.slot not in silent), None)
-            if found is None or now_s - self._heard_s[found.slot, found.number] <= HEARD_S_MAX:
+            found = next((one for one in self._waiting if one.node_id not in silent), None)
+            if found is None or now_s - self._heard_s[found.node_id, found.number] <= HEARD_S_MAX:
                 return found
-            self.remove(found.slot, found.number)
+            self.remove(found.node_id, found.number)
         return None

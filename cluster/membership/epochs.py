@@ -17,7 +17,7 @@ from kvstore.cluster.membership.steps import Address, Balance, Join, Leave, Repl
 from kvstore.cluster.membership.topology import Former, Member, Move, Phase, Placement, Topology
 from kvstore.cluster.model.consistency import majority
 from kvstore.cluster.model.placement import rearranged
-from kvstore.storage.ballot import SLOTS_MAX
+from kvstore.storage.ballot import NODE_IDS_MAX
 
 FORCED_EPOCHS = 100
 """Are left out where a lost majority is given up: it may have been further than the survivors know. Times the slot of
@@ -36,8 +36,8 @@ def begun(topology: Topology, steps: Sequence[Step], waiting: Iterable[Member], 
     members = tuple(draft.members.values())
     if not members:
         raise Impossible("no member would be left, and the last copy of every key would go; let another one join first")
-    sets = [[draft.heirs.get(name, name) for name in map(topology.name_of, slots)] for slots in topology.homes]
-    joining = [member for member in members if member.slot not in topology.by_slot]
+    sets = [[draft.heirs.get(name, name) for name in map(topology.name_of, node_ids)] for node_ids in topology.homes]
+    joining = [member for member in members if member.node_id not in topology.by_node_id]
     empty = {member.name for member in joining} - set(draft.heirs.values())
     move = Move(
         topology.epoch + 1,
@@ -47,12 +47,14 @@ def begun(topology: Topology, steps: Sequence[Step], waiting: Iterable[Member], 
         members=members,
         replicas=draft.replicas,
         placement=_placed(sets, members, draft.replicas, empty, balance=Balance() in steps),
-        joining=tuple(member.slot for member in joining),
-        given_up=tuple(one.slot for one in topology.members if one.slot in dead and one.name not in draft.members),
+        joining=tuple(member.node_id for member in joining),
+        given_up=tuple(
+            one.node_id for one in topology.members if one.node_id in dead and one.name not in draft.members
+        ),
     )
     # Addresses hold at once, for a member may be reached nowhere else. Zones hold when the partitions have moved.
     now = (*(replace(draft.members.get(one.name, one), zone=one.zone) for one in topology.members), *joining)
-    _refuse_shared_addresses([member for member in now if member.slot not in move.given_up])
+    _refuse_shared_addresses([member for member in now if member.node_id not in move.given_up])
     return replace(topology, epoch=move.number, members=now, placement=topology.homes, last_move=move)
 
 
@@ -65,7 +67,7 @@ def advanced(topology: Topology, keys: int = 0, size: int = 0) -> Topology:
         phase = Phase.JOINT if move.phase is Phase.ADMITTING else Phase.STREAMING
         return replace(following, last_move=replace(move, phase=phase))
     if move.phase is Phase.STREAMING:
-        staying = tuple(member.slot for member in move.members)
+        staying = tuple(member.node_id for member in move.members)
         switched = replace(
             move,
             phase=Phase.SWITCHED,
@@ -75,7 +77,9 @@ def advanced(topology: Topology, keys: int = 0, size: int = 0) -> Topology:
             bytes_copied=size,
         )
         return replace(following, replicas=move.replicas, placement=move.placement, last_move=switched)
-    gone = (Former(topology.name_of(slot), slot, slot in move.given_up) for slot in sorted(topology.leaving))
+    gone = (
+        Former(topology.name_of(node_id), node_id, node_id in move.given_up) for node_id in sorted(topology.leaving)
+    )
     phase = Phase.DONE if move.phase is Phase.SWITCHED else Phase.ABORTED
     ended = replace(move, phase=phase, electorate=(), members=(), placement=(), partitions=len(topology.moving))
     return replace(following, members=move.members, former=(*topology.former, *gone), last_move=ended)
@@ -85,16 +89,16 @@ def turned_back(topology: Topology) -> Topology:
     """The next epoch of a change that is aborted: all that was acknowledged meanwhile is on the old replicas, too."""
     move = topology.move
     assert move is not None, "nothing is under way"
-    members = tuple(member for member in topology.members if member.slot not in move.joining)
+    members = tuple(member for member in topology.members if member.node_id not in move.joining)
     return replace(topology, epoch=topology.epoch + 1, last_move=replace(move, phase=Phase.RETURNING, members=members))
 
 
 def remains(topology: Topology, whole: Collection[int]) -> dict[int, tuple[int, ...]]:
     """Of the partitions that have no majority among these members: which of them hold anything of each."""
     return {
-        partition: tuple(slot for slot in topology.replica_slots[partition] if slot in whole)
-        for partition, slots in enumerate(topology.homes)
-        if sum(slot in whole for slot in slots) < majority(len(slots))
+        partition: tuple(node_id for node_id in topology.replica_ids[partition] if node_id in whole)
+        for partition, node_ids in enumerate(topology.homes)
+        if sum(node_id in whole for node_id in node_ids) < majority(len(node_ids))
     }
 
 
@@ -105,11 +109,11 @@ def forced(
 
     whole: those survivors that have not lost their memory. by: the slot of who does it.
     """
-    members = tuple(member for member in topology.members if member.slot in survivors)
+    members = tuple(member for member in topology.members if member.node_id in survivors)
     left = remains(topology, whole)
-    homes = [left.get(partition, slots) for partition, slots in enumerate(topology.homes)]
-    placement = _placed([list(map(topology.name_of, slots)) for slots in homes], members, topology.replicas, ())
-    dead = tuple(slot for slot in topology.by_slot if slot not in survivors)
+    homes = [left.get(partition, node_ids) for partition, node_ids in enumerate(topology.homes)]
+    placement = _placed([list(map(topology.name_of, node_ids)) for node_ids in homes], members, topology.replicas, ())
+    dead = tuple(node_id for node_id in topology.by_node_id if node_id not in survivors)
     move = Move(
         topology.epoch + FORCED_EPOCHS * (by + 1),
         ("recover", *(str(Leave(name)) for name in topology.names(dead))),
@@ -129,9 +133,9 @@ def _placed(
     sets: list[list[str]], members: Sequence[Member], replicas: int, joining: Collection[str], balance: bool = False
 ) -> Placement:
     zones = {one.name: one.zone for one in members}
-    slots = {one.name: one.slot for one in members}
+    node_ids = {one.name: one.node_id for one in members}
     placed = rearranged(sets, zones, replicas, joining=joining, balance=balance)
-    return tuple(tuple(slots[name] for name in names) for names in placed)
+    return tuple(tuple(node_ids[name] for name in names) for names in placed)
 
 
 def _refuse_shared_addresses(members: Iterable[Member]) -> None:
@@ -147,7 +151,7 @@ class _Draft:
     def __init__(self, topology: Topology, waiting: Iterable[Member]) -> None:
         self._before: Mapping[str, Member] = topology.by_name
         self._waiting = list(waiting)
-        self._last_slot = max((*topology.by_slot, *(former.slot for former in topology.former)))
+        self._last_slot = max((*topology.by_node_id, *(former.node_id for former in topology.former)))
         self.members = dict(topology.by_name)
         self.replicas = topology.replicas
         self.heirs: dict[str, str] = {}
@@ -197,6 +201,6 @@ class _Draft:
         if len(found) > 1:
             raise Impossible(f"nodes at {' and '.join(one.peer for one in found)} are called {name}; stop all but one")
         self._last_slot += 1
-        if self._last_slot >= SLOTS_MAX:
-            raise Impossible(f"a cluster admits {SLOTS_MAX} nodes in all its life; export its keys into a new one")
-        self.members[name] = replace(found[0], slot=self._last_slot, zone=found[0].zone or zone)
+        if self._last_slot >= NODE_IDS_MAX:
+            raise Impossible(f"a cluster admits {NODE_IDS_MAX} nodes in all its life; export its keys into a new one")
+        self.members[name] = replace(found[0], node_id=self._last_slot, zone=found[0].zone or zone)

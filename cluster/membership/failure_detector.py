@@ -25,26 +25,26 @@ class FailureDetector:
         self._heard_s: dict[int, float] = {}
         self._mean_s: dict[int, float] = {}
 
-    def heard(self, slot: int, now_s: float) -> None:
+    def heard(self, node_id: int, now_s: float) -> None:
         """A sign of life from that node, at that moment of the monotonic clock."""
-        last = self._heard_s.get(slot)
+        last = self._heard_s.get(node_id)
         if last is not None:
-            mean = self._mean_s.get(slot, HEARTBEAT_INTERVAL_S)
+            mean = self._mean_s.get(node_id, HEARTBEAT_INTERVAL_S)
             mean += _WEIGHT * (now_s - last - mean)
-            self._mean_s[slot] = min(max(mean, HEARTBEAT_INTERVAL_S), MEAN_S_MAX)
-        self._heard_s[slot] = now_s
+            self._mean_s[node_id] = min(max(mean, HEARTBEAT_INTERVAL_S), MEAN_S_MAX)
+        self._heard_s[node_id] = now_s
 
-    def gone(self, slot: int) -> None:
+    def gone(self, node_id: int) -> None:
         """The connection broke: nothing is known until it is heard again."""
-        self._heard_s.pop(slot, None)
-        self._mean_s.pop(slot, None)
+        self._heard_s.pop(node_id, None)
+        self._mean_s.pop(node_id, None)
 
     def was_deaf(self, seconds: float, now_s: float) -> None:
         """This node had no time to listen for so long: what was said meanwhile was read late, or is still to be."""
-        for slot, heard_s in self._heard_s.items():
-            self._heard_s[slot] = min(heard_s + seconds, now_s)
+        for node_id, heard_s in self._heard_s.items():
+            self._heard_s[node_id] = min(heard_s + seconds, now_s)
 
-    def is_alive(self, slot: int, now_s: float) -> bool:
+    def is_alive(self, node_id: int, now_s: float) -> bool:
         """Whether it is worth sending to."""
-        last_s = self._heard_s.get(slot)
-        return last_s is not None and now_s - last_s < SILENT_MEANS * self._mean_s.get(slot, HEARTBEAT_INTERVAL_S)
+        last_s = self._heard_s.get(node_id)
+        return last_s is not None and now_s - last_s < SILENT_MEANS * self._mean_s.get(node_id, HEARTBEAT_INTERVAL_S)

@@ -107,89 +107,91 @@ class NodeHealth:
 class PeerHealth:
     """Whom to ask for what: who seems alive, less those who said that they are unfit."""
 
-    def __init__(self, is_alive: Callable[[int], bool], own_slot: int, own: NodeHealth) -> None:
+    def __init__(self, is_alive: Callable[[int], bool], own_id: int, own: NodeHealth) -> None:
         self._is_alive = is_alive
-        self._own_slot = own_slot
+        self._own_id = own_id
         self._own = own
         self._unreadable: set[int] = set()
         self._unwritable: set[int] = set()
         self.bars: dict[int, HealthFlag] = {}
         """What each peer last said of itself, by slot."""
-        self.protocols = {own_slot: LATEST_PROTOCOL}
+        self.protocols = {own_id: LATEST_PROTOCOL}
         """The highest that each has said that it speaks, by slot."""
         self._restarted: set[int] = set()
         """The peers whose entry in `protocols` describes a process that has ended."""
 
-    def note_restart(self, slot: int) -> None:
+    def note_restart(self, node_id: int) -> None:
         """Record that a peer has restarted. It may run an older release now, which only its next heartbeat shows."""
-        self._restarted.add(slot)
+        self._restarted.add(node_id)
 
-    def note_protocol(self, slot: int, protocol: int) -> None:
+    def note_protocol(self, node_id: int, protocol: int) -> None:
         """Record the protocol version from a peer's heartbeat."""
-        self.protocols[slot] = protocol
-        self._restarted.discard(slot)
+        self.protocols[node_id] = protocol
+        self._restarted.discard(node_id)
 
-    def speaks(self, slot: int, protocol: int) -> bool:
+    def speaks(self, node_id: int, protocol: int) -> bool:
         """Return True if the process that runs in this slot now has reported at least this protocol version."""
-        return self.protocols.get(slot, 0) >= protocol and slot not in self._restarted
+        return self.protocols.get(node_id, 0) >= protocol and node_id not in self._restarted
 
-    def keeps_request_logs(self, slot: int) -> bool:
+    def keeps_request_logs(self, node_id: int) -> bool:
         """Return True if the node is known to support request ids. An older release silently drops them."""
-        return self.speaks(slot, REQUEST_LOG_PROTOCOL)
+        return self.speaks(node_id, REQUEST_LOG_PROTOCOL)
 
-    def can_move(self, slot: int) -> bool:
+    def can_move(self, node_id: int) -> bool:
         """Whether the node seems alive, and understands what is said about members that change."""
-        return self.protocols.get(slot, 0) >= MOVING_PROTOCOL and self._is_alive(slot)
+        return self.protocols.get(node_id, 0) >= MOVING_PROTOCOL and self._is_alive(node_id)
 
-    def told(self, slot: int, bars: int) -> None:
+    def told(self, node_id: int, bars: int) -> None:
         """A peer has said what stands against it."""
         said = HealthFlag(bars)
-        self.bars[slot] = said
-        (self._unreadable.add if said & READ_BARS else self._unreadable.discard)(slot)
-        (self._unwritable.add if said & WRITE_BARS else self._unwritable.discard)(slot)
+        self.bars[node_id] = said
+        (self._unreadable.add if said & READ_BARS else self._unreadable.discard)(node_id)
+        (self._unwritable.add if said & WRITE_BARS else self._unwritable.discard)(node_id)
 
-    def is_readable(self, slot: int) -> bool:
+    def is_readable(self, node_id: int) -> bool:
         """Whether the node seems worth asking for what it holds."""
-        if slot == self._own_slot:
+        if node_id == self._own_id:
             bars = self._own.bars
             return not bars or not bars & READ_BARS
-        return slot not in self._unreadable and self._is_alive(slot)
+        return node_id not in self._unreadable and self._is_alive(node_id)
 
-    def is_writable(self, slot: int, needs_room: bool = True) -> bool:
+    def is_writable(self, node_id: int, needs_room: bool = True) -> bool:
         """Whether the node seems worth asking for a promise or an accept, and may be a primary."""
-        if slot == self._own_slot:
+        if node_id == self._own_id:
             bars = self._own.bars
             return not bars or not bars & _write_bars(needs_room)
-        if slot in self._unwritable and (needs_room or self.bars[slot] & _write_bars(needs_room)):
+        if node_id in self._unwritable and (needs_room or self.bars[node_id] & _write_bars(needs_room)):
             return False
-        return self._is_alive(slot)
+        return self._is_alive(node_id)
 
     @property
     def is_clock_right(self) -> bool:
         """Whether nothing is known against this node's own wall clock."""
         return not self._own.bars & HealthFlag.BAD_CLOCK
 
-    def readable(self, slots: Iterable[int]) -> list[int]:
+    def readable(self, node_ids: Iterable[int]) -> list[int]:
         """Those of them that are, in order."""
-        return [slot for slot in slots if self.is_readable(slot)]
+        return [node_id for node_id in node_ids if self.is_readable(node_id)]
 
-    def writable(self, slots: Sequence[int], needs_room: bool = True) -> list[int]:
+    def writable(self, node_ids: Sequence[int], needs_room: bool = True) -> list[int]:
         """Those of them that are, in order; those with a full disk last, who are the primaries of no other writes."""
         if not self._unwritable and not self._own.bars:
-            own_slot = self._own_slot
+            own_id = self._own_id
             is_alive = self._is_alive
-            return [slot for slot in slots if slot == own_slot or is_alive(slot)]
-        found = [slot for slot in slots if self.is_writable(slot)]
-        if not needs_room and len(found) < len(slots):
-            found += [slot for slot in slots if slot not in found and self.is_writable(slot, needs_room=False)]
+            return [node_id for node_id in node_ids if node_id == own_id or is_alive(node_id)]
+        found = [node_id for node_id in node_ids if self.is_writable(node_id)]
+        if not needs_room and len(found) < len(node_ids):
+            found += [
+                node_id for node_id in node_ids if node_id not in found and self.is_writable(node_id, needs_room=False)
+            ]
         return found
 
-    def why_cut_off(self, slots: Sequence[int], majority: int) -> str | None:
+    def why_cut_off(self, node_ids: Sequence[int], majority: int) -> str | None:
         """Why this node can propose nothing to these replicas, though others may: a firewall can let their calls in
         and none of its own out. None where it reaches enough."""
-        is_enough = sum(map(self._is_alive, slots)) >= min(majority, len(slots))
+        is_enough = sum(map(self._is_alive, node_ids)) >= min(majority, len(node_ids))
         return None if is_enough else "it reaches too few of the key's replicas"
 
-    def primary_of(self, slots: Sequence[int]) -> int | None:
+    def primary_of(self, node_ids: Sequence[int]) -> int | None:
         """The one of a replica set to which strong writes go: the first that is writable; None where there is none."""
-        return next(iter(self.writable(slots, needs_room=False)), None)
+        return next(iter(self.writable(node_ids, needs_room=False)), None)

@@ -111,10 +111,10 @@ def founded(known: Topology, cluster_name: str, told: Addresses, replicas: int) 
     )
     topology = Topology(cluster_id, 1, members, replicas, known.partitions)
     n = min(known.n, len(members))
-    copied = topology.by_slot
+    copied = topology.by_node_id
     if known.is_changed:  # a later epoch than the one that a new folder forms from the same settings
-        homes = tuple(tuple(slot for slot in slots if slot in copied) for slots in known.homes)
-        gone = (Former(one.name, one.slot, True) for one in known.members if one.slot not in copied)
+        homes = tuple(tuple(node_id for node_id in node_ids if node_id in copied) for node_ids in known.homes)
+        gone = (Former(one.name, one.node_id, True) for one in known.members if one.node_id not in copied)
         topology = structs.replace(topology, epoch=known.epoch + 1, placement=homes, former=(*known.former, *gone))
     sets = zip(known.homes, topology.homes, strict=True)
     if replicas != known.replicas or any(len(now) < n or not set(now) <= set(before) for before, now in sets):

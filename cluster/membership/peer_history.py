@@ -74,13 +74,13 @@ class PeerMemory:
         self._early: dict[int, tuple[int, int]] = {}  # (boot, sequence) of a run that has not said yet that it is full
 
     @property
-    def slots(self) -> frozenset[int]:
+    def node_ids(self) -> frozenset[int]:
         """Of whom anything is remembered."""
         return frozenset(self._memories)
 
-    def tell(self, slot: int, boot: int) -> Remembered | None:
+    def tell(self, node_id: int, boot: int) -> Remembered | None:
         """What to tell that run of a member about itself; None when nothing was remembered before it."""
-        memory = self._memories.get(slot)
+        memory = self._memories.get(node_id)
         if memory is None:
             return None
         if memory.last.boot == boot:
@@ -88,63 +88,63 @@ class PeerMemory:
         is_superseded = memory.before is not None and memory.before.boot == boot
         return _remembered(memory.last, is_superseded)
 
-    def may_be_more(self, slot: int, boot: int) -> bool:
+    def may_be_more(self, node_id: int, boot: int) -> bool:
         """Whether the member may have committed more than tell() says: what was heard last went with this process."""
-        memory = self._memories.get(slot)
+        memory = self._memories.get(node_id)
         run = None if memory is None else memory.before if memory.last.boot == boot else memory.last
         return run is not None and run.boot in self._unheard
 
-    def asked(self, slot: int, incarnation: str, boot: int) -> None:
+    def asked(self, node_id: int, incarnation: str, boot: int) -> None:
         """A member that is not verified yet has asked what is remembered of it."""
-        if slot not in self._memories:
-            self._memories[slot] = Memory(Run(incarnation, boot, 0, has_only_asked=True))
+        if node_id not in self._memories:
+            self._memories[node_id] = Memory(Run(incarnation, boot, 0, has_only_asked=True))
 
-    def met(self, slot: int, incarnation: str, boot: int, commit_sequence: int) -> None:
+    def met(self, node_id: int, incarnation: str, boot: int, commit_sequence: int) -> None:
         """A full member has said who it is."""
         self._unheard.discard(boot)
-        memory = self._memories.get(slot)
-        early_boot, early_sequence = self._early.get(slot, (0, 0))
+        memory = self._memories.get(node_id)
+        early_boot, early_sequence = self._early.get(node_id, (0, 0))
         if early_boot == boot:
             commit_sequence = max(commit_sequence, early_sequence)
         if memory is None:
-            self._memories[slot] = Memory(Run(incarnation, boot, commit_sequence))
+            self._memories[node_id] = Memory(Run(incarnation, boot, commit_sequence))
         elif memory.last.boot == boot and memory.last.has_only_asked:
-            self._memories[slot] = Memory(Run(incarnation, boot, commit_sequence), memory.before)
+            self._memories[node_id] = Memory(Run(incarnation, boot, commit_sequence), memory.before)
         elif memory.last.boot == boot:
-            self._grow(slot, memory, commit_sequence)
+            self._grow(node_id, memory, commit_sequence)
         elif memory.before is None or memory.before.boot != boot:  # not one that is superseded, or a late message of it
-            self._memories[slot] = Memory(Run(incarnation, boot, commit_sequence), memory.last)
+            self._memories[node_id] = Memory(Run(incarnation, boot, commit_sequence), memory.last)
 
-    def recovers(self, slot: int, boot: int) -> None:
+    def recovers(self, node_id: int, boot: int) -> None:
         """A member has said that it lost its memory and learns it anew."""
-        memory = self._memories.get(slot)
+        memory = self._memories.get(node_id)
         if memory is None:
-            self._memories[slot] = Memory(Run("", boot, 0, is_recovering=True))
+            self._memories[node_id] = Memory(Run("", boot, 0, is_recovering=True))
         elif memory.last.boot == boot:
             if not memory.last.is_recovering:
-                self._memories[slot] = Memory(structs.replace(memory.last, is_recovering=True), memory.before)
+                self._memories[node_id] = Memory(structs.replace(memory.last, is_recovering=True), memory.before)
         elif memory.before is None or memory.before.boot != boot:  # as in met()
             last = memory.last
             run = Run(last.incarnation, boot, last.commit_sequence, is_recovering=True)
-            self._memories[slot] = Memory(run, last)
+            self._memories[node_id] = Memory(run, last)
 
-    def told(self, slot: int, boot: int, commit_sequence: int) -> None:
+    def told(self, node_id: int, boot: int, commit_sequence: int) -> None:
         """A frame of replies said how far that run of a member has committed."""
-        memory = self._memories.get(slot)
+        memory = self._memories.get(node_id)
         if memory is not None and memory.last.boot == boot and memory.last.is_full:
-            self._grow(slot, memory, commit_sequence)
+            self._grow(node_id, memory, commit_sequence)
         else:
-            self._early[slot] = (boot, commit_sequence)
+            self._early[node_id] = (boot, commit_sequence)
 
     def forget(self) -> None:
         """This node has lost its memory: what it remembers of others may be of long ago."""
         self._memories.clear()
         self._early.clear()
 
-    def has_news(self, slot: int) -> bool:
+    def has_news(self, node_id: int) -> bool:
         """Whether the disk does not know whose folder the member has, or whether it recovers: not to be put off."""
-        memory = self._memories.get(slot)
-        written = self._written.get(slot)
+        memory = self._memories.get(node_id)
+        written = self._written.get(node_id)
         if memory is None or written is None:
             return memory is not None
         is_known = written.last.incarnation == memory.last.incarnation
@@ -152,10 +152,10 @@ class PeerMemory:
 
     def is_worth_writing(self, is_away: Callable[[int], bool]) -> bool:
         """Whether what is on disk is too far behind: a new run, much growth, or any for a member that is away."""
-        return any(self._is_behind(slot, memory, is_away) for slot, memory in self._memories.items())
+        return any(self._is_behind(node_id, memory, is_away) for node_id, memory in self._memories.items())
 
-    def _is_behind(self, slot: int, memory: Memory, is_away: Callable[[int], bool]) -> bool:
-        written = self._written.get(slot)
+    def _is_behind(self, node_id: int, memory: Memory, is_away: Callable[[int], bool]) -> bool:
+        written = self._written.get(node_id)
         if written is memory:
             return False
         if written is None or written.last.boot != memory.last.boot or memory.last.is_recovering:
@@ -163,17 +163,17 @@ class PeerMemory:
         if written.last.has_only_asked != memory.last.has_only_asked:
             return True
         growth = memory.last.commit_sequence - written.last.commit_sequence
-        return growth >= GROWTH_WRITTEN or is_away(slot)
+        return growth >= GROWTH_WRITTEN or is_away(node_id)
 
     def pack(self) -> bytes:
         """All of it, for the disk; from now on that counts as written."""
         self._written = dict(self._memories)
         return _encode(self._memories)
 
-    def _grow(self, slot: int, memory: Memory, commit_sequence: int) -> None:
+    def _grow(self, node_id: int, memory: Memory, commit_sequence: int) -> None:
         last = memory.last
         if commit_sequence > last.commit_sequence:
-            self._memories[slot] = Memory(structs.replace(last, commit_sequence=commit_sequence), memory.before)
+            self._memories[node_id] = Memory(structs.replace(last, commit_sequence=commit_sequence), memory.before)
 
 
 def only_folders(written: bytes | None) -> bytes:
@@ -182,8 +182,10 @@ def only_folders(written: bytes | None) -> bytes:
     Copies of a running cluster are of different moments, so how far a member was says nothing of its copy.
     """
     memories = _decode(written) if written else {}
-    runs = {slot: Run(memory.last.incarnation, 0, 0) for slot, memory in memories.items() if memory.last.incarnation}
-    return _encode({slot: Memory(run) for slot, run in runs.items()})
+    runs = {
+        node_id: Run(memory.last.incarnation, 0, 0) for node_id, memory in memories.items() if memory.last.incarnation
+    }
+    return _encode({node_id: Memory(run) for node_id, run in runs.items()})
 
 
 def _remembered(run: Run, is_superseded: bool = False) -> Remembered:

@@ -18,7 +18,7 @@ import msgspec
 from kvstore.cluster.model.consistency import majority
 from kvstore.cluster.model.placement import replica_set
 from kvstore.cluster.protocol.quorum import Joint, Votes
-from kvstore.storage.ballot import SLOTS_MAX
+from kvstore.storage.ballot import NODE_IDS_MAX
 from kvstore.storage.keyspace import partition_of, slices_of
 
 
@@ -26,7 +26,7 @@ class Member(msgspec.Struct, frozen=True):
     """One node of the cluster. The peer address is where other nodes reach it."""
 
     name: str
-    slot: int
+    node_id: int = msgspec.field(name="slot")
     peer_host: str
     peer_port: int
     zone: str = ""
@@ -41,7 +41,7 @@ class Former(msgspec.Struct, frozen=True):
     """A node that was a member. Its name may be given again, its slot never."""
 
     name: str
-    slot: int
+    node_id: int = msgspec.field(name="slot")
     is_given_up: bool
     """It was dead, and has handed on nothing."""
 
@@ -138,9 +138,9 @@ class Topology(msgspec.Struct, frozen=True, dict=True, omit_defaults=True):
         return majority(self.n)
 
     @cached_property
-    def by_slot(self) -> dict[int, Member]:
+    def by_node_id(self) -> dict[int, Member]:
         """Members by slot."""
-        return {member.slot: member for member in self.members}
+        return {member.node_id: member for member in self.members}
 
     @cached_property
     def by_name(self) -> dict[str, Member]:
@@ -150,13 +150,13 @@ class Topology(msgspec.Struct, frozen=True, dict=True, omit_defaults=True):
     @cached_property
     def electorate(self) -> tuple[int, ...]:
         """Who decides the next epoch: the members, less those who may still be sent back or have nothing left."""
-        return tuple(self.by_slot) if self.move is None else self.move.electorate
+        return tuple(self.by_node_id) if self.move is None else self.move.electorate
 
     @cached_property
     def leaving(self) -> frozenset[int]:
         """Who will be no member once the change has ended."""
         staying = self.members if self.move is None else self.move.members
-        return frozenset(self.by_slot) - {member.slot for member in staying}
+        return frozenset(self.by_node_id) - {member.node_id for member in staying}
 
     @cached_property
     def homes(self) -> Placement:
@@ -165,13 +165,13 @@ class Topology(msgspec.Struct, frozen=True, dict=True, omit_defaults=True):
             return self.placement
         zones = {member.name: member.zone for member in self.members}
         sets = [replica_set(partition, zones, self.replicas) for partition in range(self.partitions)]
-        return tuple(tuple(self.by_name[name].slot for name in names) for names in sets)
+        return tuple(tuple(self.by_name[name].node_id for name in names) for names in sets)
 
     @cached_property
     def sets(self) -> tuple[Placement, ...]:
         """Of each partition the replica sets in which a vote has to be won: its homes, and while it moves the next."""
         if self.move is None or self.move.phase not in (Phase.JOINT, Phase.STREAMING):
-            return tuple((slots,) for slots in self.homes)
+            return tuple((node_ids,) for node_ids in self.homes)
         pairs = zip(self.homes, self.move.placement, strict=True)
         return tuple((old,) if set(old) == set(new) else (old, new) for old, new in pairs)
 
@@ -179,12 +179,14 @@ class Topology(msgspec.Struct, frozen=True, dict=True, omit_defaults=True):
     def moving(self) -> tuple[int, ...]:
         """The partitions that the change gives another replica set."""
         others = () if self.move is None else self.move.placement
-        return tuple(partition for partition, slots in enumerate(others) if set(slots) != set(self.homes[partition]))
+        return tuple(
+            partition for partition, node_ids in enumerate(others) if set(node_ids) != set(self.homes[partition])
+        )
 
     @cached_property
-    def replica_slots(self) -> Placement:
+    def replica_ids(self) -> Placement:
         """Who is asked about each partition, in order of preference: all of its sets."""
-        return tuple(tuple(dict.fromkeys(slot for slots in sets for slot in slots)) for sets in self.sets)
+        return tuple(tuple(dict.fromkeys(node_id for node_ids in sets for node_id in node_ids)) for sets in self.sets)
 
     @cached_property
     def votes(self) -> tuple[Votes, ...]:
@@ -196,7 +198,9 @@ class Topology(msgspec.Struct, frozen=True, dict=True, omit_defaults=True):
 
     @cached_property
     def _voters(self) -> tuple[Voters, ...]:
-        return tuple((tuple(sorted(slots)), votes) for slots, votes in zip(self.replica_slots, self.votes, strict=True))
+        return tuple(
+            (tuple(sorted(node_ids)), votes) for node_ids, votes in zip(self.replica_ids, self.votes, strict=True)
+        )
 
     @cached_property
     def fingerprint(self) -> int:
@@ -205,19 +209,19 @@ class Topology(msgspec.Struct, frozen=True, dict=True, omit_defaults=True):
 
     @cached_property
     def _names(self) -> dict[int, str]:
-        return {one.slot: one.name for one in self.former} | {one.slot: one.name for one in self.members}
+        return {one.node_id: one.name for one in self.former} | {one.node_id: one.name for one in self.members}
 
-    def name_of(self, slot: int) -> str:
+    def name_of(self, node_id: int) -> str:
         """The name of who is, or was, in that slot."""
-        return self._names.get(slot) or f"slot {slot}"
+        return self._names.get(node_id) or f"slot {node_id}"
 
-    def names(self, slots: Iterable[int]) -> tuple[str, ...]:
+    def names(self, node_ids: Iterable[int]) -> tuple[str, ...]:
         """The names of the members in these slots, in order."""
-        return tuple(sorted(map(self._names.__getitem__, slots)))
+        return tuple(sorted(map(self._names.__getitem__, node_ids)))
 
     def replicas_of(self, key: bytes) -> tuple[int, ...]:
         """The slots that hold the key, in order of preference."""
-        return self.replica_slots[partition_of(key, self.partitions)]
+        return self.replica_ids[partition_of(key, self.partitions)]
 
     def votes_of(self, key: bytes) -> Votes:
         """What the replicas of the key are counted with."""
@@ -227,15 +231,15 @@ class Topology(msgspec.Struct, frozen=True, dict=True, omit_defaults=True):
         """Whether a request that runs under that epoch is served."""
         return epoch == self.epoch or (self.is_changed and epoch == self.epoch - 1)
 
-    def is_passing(self, slot: int) -> bool:
+    def is_passing(self, node_id: int) -> bool:
         """Whether that node may be gone soon, and nobody would wait for what it alone has."""
-        return slot not in self.by_slot or slot in self.leaving or slot not in self.electorate
+        return node_id not in self.by_node_id or node_id in self.leaving or node_id not in self.electorate
 
-    def keeps(self, slot: int, partition: int) -> bool:
+    def keeps(self, node_id: int, partition: int) -> bool:
         """Whether that node may be asked about the partition by a request that is served."""
-        if slot in self.replica_slots[partition]:
+        if node_id in self.replica_ids[partition]:
             return True
-        return self.is_ending and self.move is not None and slot in self.move.placement[partition]
+        return self.is_ending and self.move is not None and node_id in self.move.placement[partition]
 
     @property
     def is_ending(self) -> bool:
@@ -244,8 +248,8 @@ class Topology(msgspec.Struct, frozen=True, dict=True, omit_defaults=True):
 
     def replicas_of_each(self, keys: Iterable[bytes]) -> list[tuple[int, ...]]:
         """replicas_of() for each of these keys."""
-        replica_slots = self.replica_slots
-        return [replica_slots[partition] for partition in slices_of(keys, self.partitions)]
+        replica_ids = self.replica_ids
+        return [replica_ids[partition] for partition in slices_of(keys, self.partitions)]
 
     def voters_of_each(self, keys: Iterable[bytes]) -> list[Voters]:
         """Who votes on each of these keys."""
@@ -268,10 +272,11 @@ def form(
     order. The cluster's id covers all that nodes must agree on before they may vote together; is_of_copies: see
     cluster_id_of().
     """
-    if len(addresses) > SLOTS_MAX:
-        raise ValueError(f"{len(addresses)} members, but slots end at {SLOTS_MAX - 1}")
+    if len(addresses) > NODE_IDS_MAX:
+        raise ValueError(f"{len(addresses)} members, but slots end at {NODE_IDS_MAX - 1}")
     members = tuple(
-        Member(name, slot, *addresses[name], zone=zones.get(name, "")) for slot, name in enumerate(sorted(addresses))
+        Member(name, node_id, *addresses[name], zone=zones.get(name, ""))
+        for node_id, name in enumerate(sorted(addresses))
     )
     cluster_id = cluster_id_of(cluster_name, addresses, replicas, partitions, is_of_copies=is_of_copies)
     return Topology(cluster_id, 1, members, replicas, partitions)

@@ -60,7 +60,7 @@ class WallClocks:
         self.allowed_offset_ms = allowed_offset_ms
         self._samples: dict[int, deque[Sample]] = {}
 
-    def heard(self, slot: int, wall_ms: int, sent_s: float, received_s: float) -> None:
+    def heard(self, node_id: int, wall_ms: int, sent_s: float, received_s: float) -> None:
         """A peer told its wall clock in a reply; when that was asked for, and came, by our monotonic clock.
 
         An answer that was so long on its way that it says nothing about the allowed offset is left out.
@@ -68,17 +68,17 @@ class WallClocks:
         sample = Sample(wall_ms - (sent_s + received_s) * 500, (received_s - sent_s) * 500)
         if sample.error_ms > self.allowed_offset_ms / 2:
             return
-        samples = self._samples.setdefault(slot, deque(maxlen=SAMPLES_MAX))
+        samples = self._samples.setdefault(node_id, deque(maxlen=SAMPLES_MAX))
         if any(abs(sample.base_ms - old.base_ms) > sample.error_ms + old.error_ms + ROUNDING_MS for old in samples):
             samples.clear()  # it has stepped since
         samples.append(sample)
 
-    def offset_ms(self, slot: int, own_base_ms: float) -> float | None:
+    def offset_ms(self, node_id: int, own_base_ms: float) -> float | None:
         """How far the peer's wall clock is ahead of ours; None when it was never heard.
 
         own_base_ms: our wall clock less our monotonic one.
         """
-        samples = self._samples.get(slot)
+        samples = self._samples.get(node_id)
         if not samples:
             return None
         return min(samples, key=lambda sample: sample.error_ms).base_ms - own_base_ms
@@ -91,16 +91,16 @@ class WallClocks:
         members = 1
         clocks_ms = [0.0]
         peers_ms: dict[int, float] = {}
-        for slot in peers:
+        for node_id in peers:
             members += 1
-            offset_ms = self.offset_ms(slot, own_base_ms)
+            offset_ms = self.offset_ms(node_id, own_base_ms)
             if offset_ms is not None:
-                peers_ms[slot] = offset_ms
+                peers_ms[node_id] = offset_ms
                 clocks_ms.append(offset_ms)
         return Judgement(
             self._verdict(0.0, clocks_ms, members),
-            {slot: ms for slot, ms in peers_ms.items() if abs(ms) > self.allowed_offset_ms},
-            {slot: ms for slot, ms in peers_ms.items() if self._verdict(ms, clocks_ms, members) is Verdict.WRONG},
+            {node_id: ms for node_id, ms in peers_ms.items() if abs(ms) > self.allowed_offset_ms},
+            {node_id: ms for node_id, ms in peers_ms.items() if self._verdict(ms, clocks_ms, members) is Verdict.WRONG},
         )
 
     def _verdict(self, clock_ms: float, clocks_ms: list[float], members: int) -> Verdict:

@@ -62,7 +62,7 @@ class Put(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
     def conflict(self, settled: Record | None, replicas: tuple[str, ...]) -> Conflict:
         """Why it was not applied to this record, which is on a majority, and so are its fences."""
         is_there = settled is not None and settled.value is not None
-        version = settled.origin if settled is not None and is_there else None
+        version = settled.version if settled is not None and is_there else None
         seen = self.highest_seen(settled)
         if self.fence is not None and seen > self.fence.number:
             return Conflict(version, len(replicas), replicas, fence=seen)
@@ -92,16 +92,16 @@ class Merge(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2):
             return weak.under(ballot, weak=True)
         if is_intent(base) or self.is_superseded_by(base):
             return None
-        if base.origin < weak.origin:
+        if base.version < weak.version:
             return weak.under(ballot, weak=True).bearing(base.fences)
         # Versions only grow, so the write needs a new one. The record is not marked as weak, because replicas would
         # then let it supersede every weak write below the new version.
-        lineage = Lineage(weak.origin, weak.origin)
+        lineage = Lineage(weak.version, weak.version)
         return Record(ballot, ballot, False, weak.value, weak.content_type, weak.expires_at_ms, base.fences, lineage)
 
     def is_superseded_by(self, base: Record) -> bool:
         """Return True if `base` derives from the weak write, or from a write that replaces it."""
-        return (base.root_origin if self.is_pending else base.value_origin) >= self.record.origin
+        return (base.root_version if self.is_pending else base.value_version) >= self.record.version
 
 
 class Settle(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=3):
@@ -141,7 +141,7 @@ class Settle(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=3):
         """Why the reader must not go by this record, which is on a majority, and so are its fences; None if it may."""
         if self.fence is None or self.is_remembered(settled):
             return None
-        version = settled.origin if settled is not None and settled.value is not None else None
+        version = settled.version if settled is not None and settled.value is not None else None
         seen = highest_seen(settled, self.fence)
         if seen > self.fence.number:
             return Conflict(version, len(replicas), replicas, fence=seen)

@@ -65,7 +65,7 @@ class Touch(Struct, frozen=True, array_like=True, tag=5):
 class Edited(Struct, frozen=True, array_like=True, tag=7):
     """What came of an edit."""
 
-    origin: int
+    version: int
     """The version of what is there afterwards, a deletion's too."""
     size: int
     expires_at_ms: int
@@ -197,7 +197,7 @@ def _acted(edit: Edit, record: Record, version: int) -> Record | InvalidValue:
 
     match edit.action:
         case Set(tells_old=True) if edit.request is not None and not fits_request_log(old, record.content_type):
-            return InvalidValue("too-large", record.origin)
+            return InvalidValue("too-large", record.version)
         case Set(None):
             return written(None, "", 0)
         case Set(value, content_type, keeps_ttl):
@@ -216,7 +216,7 @@ def _acted(edit: Edit, record: Record, version: int) -> Record | InvalidValue:
 
 def _sum(add: Add, record: Record) -> bytes | InvalidValue:
     if record.value is not None and not _WHOLE.fullmatch(record.value):
-        return InvalidValue("not-a-number", record.origin)
+        return InvalidValue("not-a-number", record.version)
     number = int(record.value or 0)
     total = number + int(add.by)
     if int(add.least or total) <= total <= int(add.most or total) and _WHOLE.fullmatch(text := b"%d" % total):
@@ -231,8 +231,8 @@ def _result(edit: Edit, before: Record, after: Record) -> Edited:
             told = after.without_fences()
         case Get() | Set(tells_old=True) if before.value is not None:
             told = before.without_fences()
-    return Edited(after.origin, len(after.value or b""), after.expires_at_ms, told)
+    return Edited(after.version, len(after.value or b""), after.expires_at_ms, told)
 
 
 def _version(record: Record) -> int | None:
-    return None if record.value is None else record.origin
+    return None if record.value is None else record.version

@@ -57,7 +57,7 @@ class Condition(msgspec.Struct, frozen=True, array_like=True, gc=False):
         if self.kind == ConditionKind.ALWAYS:
             return True
         if self.kind == ConditionKind.IF_VERSION:
-            return present and base is not None and base.origin == self.version
+            return present and base is not None and base.version == self.version
         return present == (self.kind == ConditionKind.IF_EXISTS)
 
 

@@ -29,23 +29,23 @@ class WallWatch:
         ballots: BallotClock,
         fitness: NodeHealth,
         topology: Callable[[], Topology],
-        own_slot: int,
+        own_id: int,
         allowed_offset_s: float,
     ) -> None:
         self._clock = clock
         self._ballots = ballots
         self._fitness = fitness
         self._topology = topology
-        self._own_slot = own_slot
+        self._own_id = own_id
         self._allowed_offset_s = allowed_offset_s
         self._clocks = WallClocks(allowed_offset_s * 1000)
         self._judgement = Judgement(Verdict.OPEN, {}, {})
         self._refused: dict[int, str] = {}
         self._has_wall_stepped = False
 
-    def heard(self, slot: int, wall_ms: int, sent_s: float) -> None:
+    def heard(self, node_id: int, wall_ms: int, sent_s: float) -> None:
         """A peer has answered the heartbeat that was sent at that moment of the monotonic clock."""
-        self._clocks.heard(slot, wall_ms, sent_s, self._clock.monotonic_s())
+        self._clocks.heard(node_id, wall_ms, sent_s, self._clock.monotonic_s())
         self._judge()
 
     def look(self) -> None:
@@ -58,19 +58,19 @@ class WallWatch:
         """Whether this node's own wall clock is off."""
         return self._judgement.verdict is Verdict.WRONG
 
-    def seen(self, slot: int) -> HealthFlag:
+    def seen(self, node_id: int) -> HealthFlag:
         """What this node sees against a peer, whatever that says of itself."""
-        return HealthFlag.BAD_CLOCK if slot in self._refused else HealthFlag(0)
+        return HealthFlag.BAD_CLOCK if node_id in self._refused else HealthFlag(0)
 
-    def why_refuse(self, slot: int) -> str | None:
+    def why_refuse(self, node_id: int) -> str | None:
         """Why nothing is taken from that peer now; None when its clock is right, or nobody can tell."""
-        return self._refused.get(slot)
+        return self._refused.get(node_id)
 
     def offsets_s(self) -> dict[int, float]:
         """How far each peer's wall clock is ahead of ours, in seconds, by slot, of those that were heard."""
         base_ms = self._base_ms()
-        offsets = {slot: self._clocks.offset_ms(slot, base_ms) for slot in self._peers()}
-        return {slot: offset_ms / 1000 for slot, offset_ms in offsets.items() if offset_ms is not None}
+        offsets = {node_id: self._clocks.offset_ms(node_id, base_ms) for node_id in self._peers()}
+        return {node_id: offset_ms / 1000 for node_id, offset_ms in offsets.items() if offset_ms is not None}
 
     def _judge(self) -> None:
         was_barred = self.is_barred
@@ -89,14 +89,14 @@ class WallWatch:
         before = self._refused
         name_of = self._topology().name_of
         self._refused = {
-            slot: f"the wall clock of {name_of(slot)} is off: {_shown(ms)} this node's, and no majority of the "
+            node_id: f"the wall clock of {name_of(node_id)} is off: {_shown(ms)} this node's, and no majority of the "
             f"members is within {self._allowed_offset_s:g} s of it"
-            for slot, ms in judgement.wrong_ms.items()
+            for node_id, ms in judgement.wrong_ms.items()
         }
-        for slot in self._refused.keys() - before.keys():
-            log.warning("a peer is refused: its wall clock is off", reason=self._refused[slot])
-        for slot in before.keys() - self._refused.keys():
-            log.warning("a peer is no longer refused for its wall clock", peer=name_of(slot))
+        for node_id in self._refused.keys() - before.keys():
+            log.warning("a peer is refused: its wall clock is off", reason=self._refused[node_id])
+        for node_id in before.keys() - self._refused.keys():
+            log.warning("a peer is no longer refused for its wall clock", peer=name_of(node_id))
 
     def _follow(self) -> None:
         is_shared = self._judgement.verdict is Verdict.RIGHT
@@ -109,8 +109,8 @@ class WallWatch:
         self._has_wall_stepped = is_far and not is_shared
 
     def _reason(self, off_ms: dict[int, float]) -> str:
-        names = self._topology().by_slot
-        said = ", ".join(f"{_shown(-ms)} {names[slot].name}" for slot, ms in sorted(off_ms.items()))
+        names = self._topology().by_node_id
+        said = ", ".join(f"{_shown(-ms)} {names[node_id].name}" for node_id, ms in sorted(off_ms.items()))
         nobody = " Of two clocks nobody can tell which is right." if len(names) == 2 else ""
         return (
             f"this node's wall clock is off: {said}; {self._allowed_offset_s:g} s are allowed.{nobody} "
@@ -121,7 +121,7 @@ class WallWatch:
         return self._clock.wall_ms() - self._clock.monotonic_s() * 1000
 
     def _peers(self) -> Iterable[int]:
-        return (slot for slot in self._topology().electorate if slot != self._own_slot)
+        return (node_id for node_id in self._topology().electorate if node_id != self._own_id)
 
 
 def _shown(ahead_ms: float) -> str:

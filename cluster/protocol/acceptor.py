@@ -105,7 +105,7 @@ class Acceptor:
     def accept_again(self, state: ReplicaState, message: Accept) -> Decision:
         """The record is here already; the promise that rides along still counts, and so do its fences."""
         assert state.record is not None, "a ballot that is here bears a record"
-        if state.origin != message.record.origin:
+        if state.version != message.record.version:
             return Decision(state, Unhealthy("one ballot came with two different writes; the sender is at fault"))
         promised = max(state.promised, message.next_ballot)
         record = self.inheriting(self.fenced(state.record, message.record), message.record)
@@ -147,7 +147,7 @@ class Acceptor:
 
     def is_sound(self, record: Record) -> bool:
         """Whether the record can have come from a proposer that keeps the rules (proposer.py)."""
-        return NONE < record.origin <= record.ballot
+        return NONE < record.version <= record.ballot
 
     def fenced(self, record: Record, other: Record) -> Record:
         """The record with the other's fences joined to its own; itself (`is`) where they add nothing."""
@@ -165,12 +165,12 @@ class Acceptor:
 
     def displaces(self, held: Record | None, record: Record) -> bool:
         """Whether accepting `record` pushes out a weak write that nothing newer and weak replaces."""
-        return held is not None and held.weak and (not record.weak or held.origin > record.origin)
+        return held is not None and held.weak and (not record.weak or held.version > record.version)
 
     def refusal(self, state: ReplicaState) -> Refused:
         """What the proposer must be above, and whether a weak write is superseded here."""
         weak = state.record.weak if state.record is not None else state.floor > NONE
-        return Refused(state.promised, state.ballot, state.origin, weak)
+        return Refused(state.promised, state.ballot, state.version, weak)
 
 
 def newest(records: list[Record | None]) -> Record | None:

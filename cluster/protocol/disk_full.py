@@ -23,7 +23,7 @@ REGISTER_BYTES_MAX = 4_096
 
 def needs_room(key: bytes, record: Record, held: Record | None) -> bool:
     """Whether a replica that holds this of the key needs room to take the record."""
-    if record.value is None or is_intent(held) or (held is not None and held.origin == record.origin):
+    if record.value is None or is_intent(held) or (held is not None and held.version == record.version):
         return False
     before = len(held.value) if held is not None and held.value is not None else 0
     return not key.startswith(REGISTER) or len(record.value) > max(REGISTER_BYTES_MAX, before)

@@ -25,7 +25,7 @@ class Spread:
         self.needed = needed
         self.majority = majority
         self._votes = votes
-        self.slots: tuple[int, ...] = ()
+        self.node_ids: tuple[int, ...] = ()
         """The replicas known to hold the record or a later one."""
 
     def run(self) -> Generator[Step, Replies, tuple[int, ...]]:
@@ -34,9 +34,9 @@ class Spread:
         while True:
             accept = Accept(self.key, self.record, NONE, yielding=self.record.weak)
             answers = yield SendRequest(accept, self.needed, grants=self.is_there, hedge=True)
-            self.slots = tuple(slot for slot, answer in answers if self.is_there(answer))
-            if self._votes(self.slots) >= self.needed:
-                return self.slots
+            self.node_ids = tuple(node_id for node_id, answer in answers if self.is_there(answer))
+            if self._votes(self.node_ids) >= self.needed:
+                return self.node_ids
             if attempt:  # not late, then, but kept away by a promise: a round of its own brings it past that
                 yield Propose(RENEW, self.majority)
             attempt += 1

@@ -37,7 +37,7 @@ class Attempt(Struct, frozen=True, array_like=True):
     """The key at which it is decided: the same for all attempts of a request, and of its repetitions."""
     number: int
     """Drawn by chance, but for its last bit."""
-    slot: int
+    node_id: int
     """Of its coordinator."""
     began_ms: int
     """By that one's ballots."""
@@ -63,7 +63,7 @@ class _RecordOutline(Struct, array_like=True, gc=False):
     """The first fields of a Record, with the value left encoded."""
 
     ballot: int
-    origin: int
+    version: int
     weak: bool
     value: Raw
 
@@ -133,7 +133,7 @@ class WriteIntent(Struct, frozen=True, array_like=True, tag=5):
             return None
         after = with_lineage(ran.record, base, self.edits) if any(edit.writes for edit in self.edits) else None
         intent = _encode(Intent(self.attempt, ballot, replace(base, requests=None), after))
-        return Record(ballot, base.origin, False, intent, INTENT_TYPE, 0, ran.record.fences)
+        return Record(ballot, base.version, False, intent, INTENT_TYPE, 0, ran.record.fences)
 
 
 class ResolveIntent(Struct, frozen=True, array_like=True, tag=6):

@@ -25,7 +25,7 @@ class Waiting(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Somebody who waits."""
 
     key: LockKey
-    slot: int
+    node_id: int
     """Of the node that the client is connected to."""
     number: int
     """By which that node knows it."""
@@ -36,7 +36,7 @@ class Waiting(msgspec.Struct, frozen=True, array_like=True, gc=False):
     @property
     def place(self) -> tuple[int, int, int]:
         """What the line is sorted by."""
-        return self.stamp, self.slot, self.number
+        return self.stamp, self.node_id, self.number
 
 
 # -- replies ---------------------------------------------------------------------------------------------------
@@ -112,7 +112,7 @@ class LockWithdraw(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=4
 
     grant: ClassVar[type] = LockNoted
     key: LockKey
-    slot: int
+    node_id: int
     number: int
 
 

@@ -106,7 +106,7 @@ class Refused(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=23):
 
     promised: Ballot
     ballot: Ballot
-    origin: Ballot
+    version: Ballot
     weak: bool
 
     @property
@@ -306,7 +306,7 @@ class Heartbeat(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=10):
     commit_sequence: int
     fitness: int = 0
     """As in Alive."""
-    slot: int = -1
+    node_id: int = -1
     """Of the node that beats."""
     incarnation: str = ""
     """Of the folder that it works on."""

@@ -72,7 +72,7 @@ class Chosen(msgspec.Struct, frozen=True, gc=False):
     """The change's record is on a majority."""
 
     record: Record
-    slots: tuple[int, ...]
+    node_ids: tuple[int, ...]
     """The replicas known to have it on disk."""
     over: Record | None = None
     """What the change was applied to, where it had a conversation of its own."""
@@ -82,14 +82,14 @@ class Refuted(msgspec.Struct, frozen=True, gc=False):
     """The change does not apply to this record, which is on a majority; of an expired value to its tombstone."""
 
     record: Record | None
-    slots: tuple[int, ...]
+    node_ids: tuple[int, ...]
 
 
 class Uncertain(msgspec.Struct, frozen=True, gc=False):
     """The change may be applied, now or later, under this origin."""
 
-    origin: int
-    slots: tuple[int, ...]
+    version: int
+    node_ids: tuple[int, ...]
     is_id_reused: bool = False
     """True if the change was never proposed, because the key's log has its request id for a different operation."""
 
@@ -132,7 +132,7 @@ class Proposer:
         self._prepared = prepared
         self._now_ms = now_ms
         self._clock_offset_max_ms = clock_offset_max_ms
-        self._above = change.record.origin if isinstance(change, Merge) else above
+        self._above = change.record.version if isinstance(change, Merge) else above
         self._request = retries.request_of(change)
         self._partition_floor = floor
         self.may_be_applied = False
@@ -155,7 +155,7 @@ class Proposer:
         """
         self.may_be_applied = self._request is not None
         if not self._is_repeatable:
-            self.sent = begun.record.origin
+            self.sent = begun.record.version
             self._sent_under = begun.record.ballot
         ended = yield from self._ask_to_accept(begun, is_new=True)
         if ended is not None:
@@ -184,7 +184,7 @@ class Proposer:
                 ballot = self._tick(self._above)
                 answers = yield SendRequest(Prepare(self.key, ballot), self.majority)
                 promises = self._promises(answers)
-                self.promised = self._votes([slot for slot, _ in promises])
+                self.promised = self._votes([node_id for node_id, _ in promises])
                 if self.promised < self.majority:
                     attempt += 1
                     yield Pause(attempt)
@@ -233,7 +233,7 @@ class Proposer:
             if not self.is_own(base):  # else an earlier accept of ours may have been chosen, and nothing rules it out
                 self._sent_under = ballot
                 self._over = base
-            self.sent = proposal.origin
+            self.sent = proposal.version
         self.may_be_applied |= record is not None and self._request is not None
         # After a merge comes the next weak write, if anything: a promise would stand in its way.
         next_ballot = NONE if isinstance(self.change, Merge) else self._tick(ballot)
@@ -242,15 +242,15 @@ class Proposer:
     def _ask_to_accept(self, accept: Accept, is_new: bool) -> Generator[SendRequest, Replies, Chosen | Refuted | None]:
         """is_new: whether it bears the change, and not what was there."""
         answers = yield SendRequest(accept, self.majority)
-        slots = tuple(slot for slot, answer in answers if type(answer) is Accepted)
-        self.accepted = self._votes(slots)
+        node_ids = tuple(node_id for node_id, answer in answers if type(answer) is Accepted)
+        self.accepted = self._votes(node_ids)
         if self.accepted < self.majority:
             self.note_failed_accept(answers)
             return None
-        promising = [slot for slot, answer in answers if type(answer) is Accepted and answer.promised_next]
+        promising = [node_id for node_id, answer in answers if type(answer) is Accepted and answer.promised_next]
         if self._votes(promising) >= self.majority:
             self._prepared.put(self.key, accept.next_ballot, accept.record)
-        return Chosen(accept.record, slots, self._over) if is_new else Refuted(accept.record, slots)
+        return Chosen(accept.record, node_ids, self._over) if is_new else Refuted(accept.record, node_ids)
 
     def note_failed_accept(self, answers: Replies) -> None:
         """No majority took it: aim higher. Whatever the refusals say, our value may be somewhere."""
@@ -270,7 +270,7 @@ class Proposer:
 
     def is_deleted_for_good(self, base: Record | None) -> bool:
         """Whether a merge comes too late: all that was as old is purged. A floor never stands against a record."""
-        return base is None and isinstance(self.change, Merge) and self.change.record.origin <= self._floor
+        return base is None and isinstance(self.change, Merge) and self.change.record.version <= self._floor
 
     def as_of_now(self, base: Record | None) -> Record | None:
         """The tombstone of a base that has expired: by our clock, or by that of who asks, if that is ahead.
@@ -298,7 +298,7 @@ class Proposer:
 
     def is_own(self, base: Record | None) -> bool:
         """Whether an earlier attempt of this very change was adopted."""
-        return self.sent is not None and base is not None and base.origin == self.sent
+        return self.sent is not None and base is not None and base.version == self.sent
 
     def _own_again(self, base: Record | None, ballot: int) -> Record | None:
         return base.under(ballot, base.weak) if base is not None and self.is_own(base) else None
@@ -311,7 +311,7 @@ class Proposer:
         record = record and retries.successor(self.change, base, record)
         if record is None or self.sent is None or isinstance(self.change, Merge):  # a merge chooses its own origin
             return record
-        return msgspec.structs.replace(record, origin=self.sent)
+        return msgspec.structs.replace(record, version=self.sent)
 
     def _apply_once(self, base: Record | None, ballot: int) -> tuple[Record | None, Record | None] | retries.Status:
         """Return the base to settle and the record to propose, or the status that forbids to apply the request."""
@@ -336,8 +336,8 @@ class Proposer:
         agree, or nothing.
         """
         answers = yield SendRequest(Read(self.key, value=False), self.majority)
-        held = [(slot, answer.record) for slot, answer in answers if type(answer) is Held]
-        agreed = tuple(slot for slot, record in held if self.is_same(record, base))
+        held = [(node_id, answer.record) for node_id, answer in answers if type(answer) is Held]
+        agreed = tuple(node_id for node_id, record in held if self.is_same(record, base))
         return agreed if self._votes(agreed) >= self.majority else ()
 
     def _keep_unspent(self, ballot: int, base: Record | None) -> None:
@@ -347,9 +347,9 @@ class Proposer:
 
     def _promises(self, answers: Replies) -> list[tuple[int, Record | None]]:
         self._look_above(answers)
-        promised = [(slot, answer) for slot, answer in answers if type(answer) is Promised]
+        promised = [(node_id, answer) for node_id, answer in answers if type(answer) is Promised]
         self._floor = max((answer.floor for _, answer in promised), default=NONE)
-        return [(slot, answer.record) for slot, answer in promised]
+        return [(node_id, answer.record) for node_id, answer in promised]
 
     def _look_above(self, answers: Replies) -> None:
         for _, answer in answers:
@@ -374,7 +374,7 @@ class Proposer:
     def _agreed(self, promises: list[tuple[int, Record | None]], base: Record | None) -> tuple[int, ...]:
         """The promising replicas, if all hold this very record; else nothing."""
         agree = all(self.is_same(record, base) for _, record in promises)
-        return tuple(slot for slot, _ in promises) if agree else ()
+        return tuple(node_id for node_id, _ in promises) if agree else ()
 
 
 def straight_accept(key: bytes, change: Change | Compute, prepared: Prepared, next_ballot: int) -> Accept | None:
@@ -424,4 +424,4 @@ def _ballot(record: Record | None) -> int:
 
 
 def _write_of(record: Record | None) -> tuple[int, bytes | None] | None:
-    return None if record is None else (record.origin, record.value)
+    return None if record is None else (record.version, record.value)

@@ -28,8 +28,8 @@ class Joint:
     n: int
     sets: tuple[frozenset[int], ...]
 
-    def __call__(self, slots: Collection[int]) -> int:
-        return min(self._worth(len(one.intersection(slots)), len(one)) for one in self.sets)
+    def __call__(self, node_ids: Collection[int]) -> int:
+        return min(self._worth(len(one.intersection(node_ids)), len(one)) for one in self.sets)
 
     def _worth(self, count: int, size: int) -> int:
         """So many of a set of that size, as so many of N: a majority is a majority, and all are all."""
@@ -56,7 +56,7 @@ class Quorum:
         self.outstanding = asked
         self.granted = 0
 
-    def add(self, grants: bool, slot: int = -1) -> VoteResult:
+    def add(self, grants: bool, node_id: int = -1) -> VoteResult:
         """Counts one more answer; a refusal and a silence count the same."""
         self.outstanding -= 1
         self.granted += grants
@@ -83,9 +83,9 @@ class JointQuorum(Quorum):
         self._possible = set(asked)
         self._granting = set[int]()
 
-    def add(self, grants: bool, slot: int = -1) -> VoteResult:
+    def add(self, grants: bool, node_id: int = -1) -> VoteResult:
         """Counts the answer of the node in that slot."""
-        (self._granting.add if grants else self._possible.discard)(slot)
+        (self._granting.add if grants else self._possible.discard)(node_id)
         return super().add(grants)
 
     @property

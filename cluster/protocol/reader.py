@@ -30,7 +30,7 @@ class Agreed(msgspec.Struct, frozen=True, gc=False):
     """This record (None: absent) is on a majority."""
 
     record: Record | None
-    slots: tuple[int, ...]
+    node_ids: tuple[int, ...]
     """The replicas that answered: at least as many as were asked for, the majority that holds it among them."""
 
 
@@ -81,20 +81,22 @@ class StrongRead:
         # A weak record steps back where a strong proposer is at work: taken past its promise, it would leave that
         # proposer's write unknown. Settling then queues behind it.
         answers = yield SendRequest(Accept(self.key, record, NONE, yielding=record.weak), self.majority)
-        taken: dict[int, Record | None] = {slot: record for slot, answer in answers if type(answer) is Accepted}
+        taken: dict[int, Record | None] = {node_id: record for node_id, answer in answers if type(answer) is Accepted}
         self.held = held | taken
         return Agreed(record, tuple(self.held)) if self._votes(taken) >= self.majority else NeedsSettling()
 
     def _hold(self, answers: Replies) -> dict[int, Record | None]:
         """The records by slot; a digest's value is missing, which _agreement() makes up for."""
-        self.held = {slot: answer.record for slot, answer in answers if type(answer) is Held}
+        self.held = {node_id: answer.record for node_id, answer in answers if type(answer) is Held}
         return self.held
 
     def _agreement(self, held: dict[int, Record | None]) -> Agreed | None:
         """The ballot that a majority shares, if `needed` replicas have answered."""
         if self._votes(held) < self.needed:
             return None
-        ballot = shared_ballot({slot: _ballot(record) for slot, record in held.items()}, self.majority, self._votes)
+        ballot = shared_ballot(
+            {node_id: _ballot(record) for node_id, record in held.items()}, self.majority, self._votes
+        )
         if ballot is None:
             return None
         same = [record for record in held.values() if _ballot(record) == ballot]
@@ -107,7 +109,7 @@ class Newest(msgspec.Struct, frozen=True, gc=False):
     """The newest record among those that answered."""
 
     record: Record | None
-    slots: tuple[int, ...]
+    node_ids: tuple[int, ...]
 
 
 class WeakRead:
@@ -126,7 +128,7 @@ class WeakRead:
         answers = yield SendRequest(Read(self.key, value=True), self.needed, self.first, hedge=True)
         attempt = 0
         while True:
-            self.held = held = {slot: answer.record for slot, answer in answers if type(answer) is Held}
+            self.held = held = {node_id: answer.record for node_id, answer in answers if type(answer) is Held}
             if self._votes(held) >= self.needed:
                 return Newest(newest(list(held.values())), tuple(held))
             if attempt:
@@ -138,7 +140,7 @@ class WeakRead:
 def shared_ballot(ballots: Mapping[int, int], majority: int, votes: Votes) -> int | None:
     """Of these ballots, by slot, the one that a majority holds; None where there is none."""
     for ballot in ballots.values():
-        if votes([slot for slot in ballots if ballots[slot] == ballot]) >= majority:
+        if votes([node_id for node_id in ballots if ballots[node_id] == ballot]) >= majority:
             return ballot
     return None
 

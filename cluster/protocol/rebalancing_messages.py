@@ -18,7 +18,7 @@ class HandOver(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=52):
     """I am the primary of keys that you may have been the primary of: say when you have ended what you began there."""
 
     grant: ClassVar[type] = Done
-    slot: int
+    node_id: int
 
 
 # -- the stream ------------------------------------------------------------------------------------------------

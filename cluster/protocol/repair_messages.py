@@ -42,7 +42,7 @@ class CompareRoots(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1
     """Are these your sums, too? With the asker's own floors."""
 
     grant: ClassVar[type] = RootsCompared
-    slot: int
+    node_id: int
     """Of the node that asks."""
     roots: list[tuple[int, int]]
     """(partition, sum of the whole of it)"""
@@ -73,7 +73,7 @@ class CompareEntries(msgspec.Struct, frozen=True, array_like=True, gc=False, tag
 class PartitionRepaired(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=38):
     """What a comparison of one partition on all its replicas found, and what became of it."""
 
-    slot: int
+    node_id: int
     """Of the replica that compared itself with the others."""
     differed: int
     """Keys that were not the same on all replicas that could be asked."""

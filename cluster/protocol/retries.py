@@ -96,9 +96,9 @@ def successor(change: object, base: Record | None, record: Record) -> Record:
     """Return `record`, which the change made of `base`, with the log of `base` and the change's own entry."""
     log = base.requests if base is not None else None
     if type(change) is Put and change.request is not None:
-        log = _appended(log, change.request, record.origin)
+        log = _appended(log, change.request, record.version)
     elif type(change) is Edit and change.request is not None:
-        log = _appended(log, change.request, _encode(change.outcome(base, record.origin, ())))
+        log = _appended(log, change.request, _encode(change.outcome(base, record.version, ())))
     elif log is not None:
         log = _pruned(list(log.entries), log.forgotten_ms, unix_ms_of(record.ballot) - KEPT_MS)
     return record if log is record.requests else replace(record, requests=log)
@@ -107,7 +107,7 @@ def successor(change: object, base: Record | None, record: Record) -> Record:
 def refused(change: Put | Edit, base: Record) -> Record:
     """Return `base` with the refusal of the change in its log; `base` itself if the change can never apply again."""
     assert change.request is not None
-    if change.condition.kind == ConditionKind.IF_VERSION and base.origin > change.condition.version:
+    if change.condition.kind == ConditionKind.IF_VERSION and base.version > change.condition.version:
         return base  # Versions only grow.
     refusal = change.conflict(base, ()) if isinstance(change, Put) else change.outcome(base, NONE, ())
     return replace(base, requests=_appended(base.requests, change.request, _encode(refusal)))
@@ -115,7 +115,7 @@ def refused(change: Put | Edit, base: Record) -> Record:
 
 def unprepared(request: RequestId, record: Record) -> Record:
     """Return the record of a put that skips the prepare, with a partial log that has only this put."""
-    entries = (LoggedRequest(request, record.origin),)
+    entries = (LoggedRequest(request, record.version),)
     return replace(record, requests=RequestLog(entries, request.created_ms - UNPREPARED_KEPT_MS, is_partial=True))
 
 
@@ -126,7 +126,7 @@ def in_doubt(outcome: object, needed: int) -> object:
 
 def votes_of_log_keepers(votes: Votes, keeps_logs: Callable[[int], bool]) -> Votes:
     """Count only replicas that keep request logs. A quorum with an older release could miss an applied request."""
-    return lambda slots: votes([slot for slot in slots if keeps_logs(slot)])
+    return lambda node_ids: votes([node_id for node_id in node_ids if keeps_logs(node_id)])
 
 
 def _appended(log: RequestLog | None, request: RequestId, result: int | bytes) -> RequestLog:

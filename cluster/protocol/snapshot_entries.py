@@ -25,7 +25,7 @@ class Entry(Struct, frozen=True, array_like=True, gc=False):
     @classmethod
     def of(cls, key: bytes, record: Record) -> Entry:
         """Without what differs between replicas."""
-        return cls(key, record.origin, record.value, record.content_type, record.expires_at_ms, record.fences)
+        return cls(key, record.version, record.value, record.content_type, record.expires_at_ms, record.fences)
 
     def under(self, ballot: int) -> Record:
         """As a write of that version."""

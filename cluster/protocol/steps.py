@@ -22,7 +22,7 @@ class SendRequest(msgspec.Struct, frozen=True, gc=False):
 
     request: Request
     needed: int
-    slots: tuple[int, ...] | None = None
+    node_ids: tuple[int, ...] | None = None
     """Whom to ask; None is every replica of the key."""
     value_from: int | None = None
     """For a Read of ballots: the one replica that sends its value with them."""

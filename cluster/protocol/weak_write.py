@@ -61,7 +61,7 @@ class WeakWrite:
         name_of: Callable[[int], str],
         horizon: Callable[[int], int] = lambda ballot: BALLOT_MAX,
         votes: Votes = len,
-        slots: Collection[int] = (),
+        node_ids: Collection[int] = (),
     ) -> None:
         """horizon(ballot): above it lies no origin that a clock which is right gave out by now.
 
@@ -69,14 +69,14 @@ class WeakWrite:
         """
         self._horizon = horizon
         self._votes = votes
-        self._slots = slots
+        self._node_ids = node_ids
         self.key = key
         self.record = record
         self.needed = needed
         self.majority = majority
         self.replicas = replicas
         self._name_of = name_of
-        self.version = record.origin
+        self.version = record.version
         """The version to report. A merge gives the write a new one if it orders the write after an edit."""
         self.taken: set[str] = set()
         """The names of the replicas that acknowledged it."""
@@ -125,7 +125,9 @@ class WeakWrite:
     def _is_enough(self) -> bool:
         if self._votes is len:
             return len(self.taken) >= self.needed
-        return self._votes([slot for slot in self._slots if self._name_of(slot) in self.taken]) >= self.needed
+        return (
+            self._votes([node_id for node_id in self._node_ids if self._name_of(node_id) in self.taken]) >= self.needed
+        )
 
     def _may_begin_anew(self, answers: Replies) -> bool:
         """Whether a record from afar stands in the way, and no replica has the write, nor could take it any more."""
@@ -140,13 +142,13 @@ class WeakWrite:
         accept = self.first_accept if yielding else Accept(self.key, self.record, NONE)
         answers = yield SendRequest(accept, self.needed, grants=self.is_taken, hedge=True, hear_out=True)
         kinds = [answer for _, answer in answers]
-        self.lost = [slot for slot, answer in answers if type(answer) is NoReply]
+        self.lost = [node_id for node_id, answer in answers if type(answer) is NoReply]
         self.met_wrong_clock = self.met_wrong_clock or any(map(self.is_from_afar, kinds))
         surely_nowhere = len(answers) == self.replicas and all(
             is_surely_without(answer, self.record) for answer in kinds
         )
         self.may_be_applied = before or not surely_nowhere
-        self.taken.update(self._name_of(slot) for slot, answer in answers if self.is_taken(answer))
+        self.taken.update(self._name_of(node_id) for node_id, answer in answers if self.is_taken(answer))
         self.must_be_kept = self.must_be_kept or any(self.stands_back(answer) for answer in kinds)
         return answers
 
@@ -172,15 +174,15 @@ class WeakWrite:
         if isinstance(merge, Written):
             return merge.version
         found = merge.record  # another node may have merged this write first
-        is_this_write = found is not None and found.value_origin == self.record.origin
-        return found.origin if found is not None and is_this_write else self.record.origin
+        is_this_write = found is not None and found.value_version == self.record.version
+        return found.version if found is not None and is_this_write else self.record.version
 
     def _spread(self, settled: Record) -> Generator[Step, Replies, None]:
         """The key is settled on something newer on a majority, but more replicas were asked for."""
-        slots = yield from Spread(
+        node_ids = yield from Spread(
             self.key, settled, needed=self.needed, majority=self.majority, votes=self._votes
         ).run()
-        self.taken.update(map(self._name_of, slots))
+        self.taken.update(map(self._name_of, node_ids))
 
     def is_taken(self, answer: PeerResult) -> bool:
         """Whether this answer acknowledges the write."""
@@ -192,10 +194,10 @@ class WeakWrite:
 
     def is_from_afar(self, answer: PeerResult) -> bool:
         """Whether the replica holds what only a clock that is wrong can have written."""
-        return type(answer) is Refused and answer.origin > self._horizon(self.record.ballot)
+        return type(answer) is Refused and answer.version > self._horizon(self.record.ballot)
 
     def _is_too_far(self, settled: Record | None) -> bool:
-        return settled is not None and settled.origin > self._horizon(self.record.ballot)
+        return settled is not None and settled.version > self._horizon(self.record.ballot)
 
 
 def is_taken(answer: PeerResult, record: Record) -> bool:
@@ -206,7 +208,7 @@ def is_taken(answer: PeerResult, record: Record) -> bool:
     """
     if type(answer) is Accepted:
         return True
-    return type(answer) is Refused and answer.weak and answer.origin >= record.origin
+    return type(answer) is Refused and answer.weak and answer.version >= record.version
 
 
 def is_surely_without(answer: PeerResult, record: Record) -> bool:
@@ -216,4 +218,4 @@ def is_surely_without(answer: PeerResult, record: Record) -> bool:
     """
     if type(answer) is NoReply:
         return not answer.sent
-    return type(answer) is not Accepted and not (type(answer) is Refused and answer.origin == record.origin)
+    return type(answer) is not Accepted and not (type(answer) is Refused and answer.version == record.version)

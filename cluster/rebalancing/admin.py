@@ -22,7 +22,7 @@ from kvstore.cluster.rebalancing.plans import id_of, loss_of, plan_of
 from kvstore.cluster.rebalancing.rebalancer import Mover
 from kvstore.cluster.rebalancing.topology_register import Cell, EpochEnded, TopologyRegister
 from kvstore.cluster.runtime.tasks import until
-from kvstore.storage.ballot import SLOTS_MAX
+from kvstore.storage.ballot import NODE_IDS_MAX
 
 CALL_S = 3.0
 """A node that waits to be admitted calls several times within this time."""
@@ -50,7 +50,7 @@ class Admin:
     def called(self, candidate: Member) -> None:
         """A node that knows the secret asks to be admitted."""
         self._called_s = {
-            one: self._called_s[one] for one in self.candidates()[-SLOTS_MAX:] if one.peer != candidate.peer
+            one: self._called_s[one] for one in self.candidates()[-NODE_IDS_MAX:] if one.peer != candidate.peer
         }
         self._called_s[candidate] = self._now_s()
 
@@ -120,17 +120,17 @@ class Admin:
         parts = self._parts
 
         def older() -> list[int]:
-            alive = filter(parts.context.transport.is_alive, parts.topology().by_slot)
-            return [slot for slot in alive if not parts.context.peer_health.can_move(slot)]
+            alive = filter(parts.context.transport.is_alive, parts.topology().by_node_id)
+            return [node_id for node_id in alive if not parts.context.peer_health.can_move(node_id)]
 
         await until(lambda: not older(), SILENCE_S)
         topology = parts.topology()
-        if parts.slot not in topology.by_slot or not topology.epoch:
+        if parts.node_id not in topology.by_node_id or not topology.epoch:
             raise ChangeUnavailable("This node is no member of a cluster. Nothing was changed; ask a member")
-        if slots := older():
+        if node_ids := older():
             raise ChangeRefused(
-                f"An older version, whose members are fixed, runs on {', '.join(topology.names(slots))}. Nothing was "
-                "changed; upgrade all nodes first"
+                f"An older version, whose members are fixed, runs on {', '.join(topology.names(node_ids))}. Nothing was"
+                " changed; upgrade all nodes first"
             )
         return topology
 
@@ -153,7 +153,7 @@ class Admin:
         return epochs.begun(topology, steps, self.candidates(), self._dead(topology))
 
     def _dead(self, topology: Topology) -> list[int]:
-        return [slot for slot in topology.by_slot if not self._parts.context.transport.is_alive(slot)]
+        return [node_id for node_id in topology.by_node_id if not self._parts.context.transport.is_alive(node_id)]
 
     async def _weigh(self, topology: Topology, partitions: Iterable[int]) -> dict[int, Weighed]:
         """Those that are not weighed count as the mean of the others: keys lie evenly."""
@@ -161,8 +161,8 @@ class Admin:
         weights = dict[int, Weighed]()
 
         async def weigh(partition: int) -> None:
-            for slot in context.peer_health.readable(topology.homes[partition]):
-                if isinstance(answer := await ask(context.transport, slot, Weigh(partition), WEIGH_S), Weighed):
+            for node_id in context.peer_health.readable(topology.homes[partition]):
+                if isinstance(answer := await ask(context.transport, node_id, Weigh(partition), WEIGH_S), Weighed):
                     weights[partition] = answer
                     return
 
@@ -242,19 +242,19 @@ class Admin:
         """
         await until(lambda: not self._dead(self._parts.topology()), SILENCE_S)
         topology = await self._topology()
-        own = self._parts.slot
+        own = self._parts.node_id
         try:
             reports = await self._mover.reports(topology)
         except EpochEnded:
             return await self.recover(accept, loss_id)
-        if slow := topology.by_slot.keys() - reports.keys() - set(self._dead(topology)):
+        if slow := topology.by_node_id.keys() - reports.keys() - set(self._dead(topology)):
             names = ", ".join(topology.names(slow))
             raise ChangeUnavailable(f"Alive, but too slow to answer: {names}. Nothing was changed; try again")
-        whole = [slot for slot, report in reports.items() if not report.fitness & HealthFlag.RECOVERING]
-        voting = [slot for slot in whole if reports[slot].is_voting]
+        whole = [node_id for node_id, report in reports.items() if not report.fitness & HealthFlag.RECOVERING]
+        voting = [node_id for node_id in whole if reports[node_id].is_voting]
         can_decide = len(set(voting).intersection(topology.electorate)) >= majority(len(topology.electorate))
         move = topology.move
-        is_stuck = move is not None and move.is_forced and any(one.slot not in reports for one in move.members)
+        is_stuck = move is not None and move.is_forced and any(one.node_id not in reports for one in move.members)
         if can_decide and not is_stuck and not epochs.remains(topology, whole):
             raise ChangeRefused(
                 "No majority is lost, so nothing has to be forgotten, and nothing was changed. For a member that is "

@@ -10,26 +10,26 @@ from kvstore.storage.engine import MOVED_FACT
 
 TOPOLOGY = "topology"
 """The fact under which the topology is on disk."""
-SLOT = "slot"
+NODE_ID = "slot"
 """The fact that says which member's folder it is, once members have changed: a name may be another's by then."""
 NEW_FOLDER = "it has been a member for longer than it has had this folder"
 
 
-def facts_of(topology: Topology, slot: int) -> dict[str, bytes]:
+def facts_of(topology: Topology, node_id: int) -> dict[str, bytes]:
     """Of the node in that slot, in that epoch."""
     facts = {TOPOLOGY: encode_topology(topology)}
-    return facts | {SLOT: b"%d" % slot, MOVED_FACT: b"yes"} if topology.is_changed else facts
+    return facts | {NODE_ID: b"%d" % node_id, MOVED_FACT: b"yes"} if topology.is_changed else facts
 
 
-def facts_of_admission(topology: Topology, slot: int) -> dict[str, bytes]:
+def facts_of_admission(topology: Topology, node_id: int) -> dict[str, bytes]:
     """Of a node that belonged to nothing, and finds itself in that slot.
 
     Unless it is just being admitted, it may have voted there with another folder. It can't leave that to the others to
     notice, as a first member can: those that joined while it was away have never heard of it.
     """
     move = topology.move
-    is_new = move is not None and move.phase is Phase.ADMITTING and slot in move.joining
-    facts = facts_of(topology, slot) | {PEERS: b""}
+    is_new = move is not None and move.phase is Phase.ADMITTING and node_id in move.joining
+    facts = facts_of(topology, node_id) | {PEERS: b""}
     if is_new:  # what it forgot in an earlier slot is of no concern to this one
         return facts | {RECOVERY: b"", FORGOTTEN: b""}
     return facts | {RECOVERY: NEW_FOLDER.encode()} if topology.is_changed else facts

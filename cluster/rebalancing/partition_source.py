@@ -117,7 +117,7 @@ class Holdings:
         parts = self._parts
         topology = self._parts.topology()
         await parts.replica.partitions.caught_up()
-        gone = [partition for partition in range(topology.partitions) if not topology.keeps(parts.slot, partition)]
+        gone = [partition for partition in range(topology.partitions) if not topology.keeps(parts.node_id, partition)]
         for partition in gone:
             await self._drop(partition)
         if topology.move is None:  # it holds writes up, and a change may fill the room again

@@ -27,7 +27,7 @@ def plan_of(before: Topology, begun: Topology, dead: Collection[int], weights: M
     assert move is not None
     transfers = tuple(_transfers(begun, move, weights))
     copied = [transfer for transfer in transfers if transfer.target is not None]
-    spare = min(_spare(slots, dead) for slots in (*begun.homes, *move.placement))
+    spare = min(_spare(node_ids, dead) for node_ids in (*begun.homes, *move.placement))
     return Plan(
         id_of(before.epoch, move.steps, move.given_up),
         before.epoch,
@@ -45,21 +45,23 @@ def plan_of(before: Topology, begun: Topology, dead: Collection[int], weights: M
     )
 
 
-def _spare(slots: Collection[int], dead: Collection[int]) -> int:
+def _spare(node_ids: Collection[int], dead: Collection[int]) -> int:
     """How many of these are alive beyond their majority."""
-    return sum(slot not in dead for slot in slots) - majority(len(slots))
+    return sum(node_id not in dead for node_id in node_ids) - majority(len(node_ids))
 
 
 def _shares(begun: Topology, move: Move, dead: Collection[int]) -> Iterator[Share]:
-    before, after = (Counter(slot for slots in sets for slot in slots) for sets in (begun.homes, move.placement))
-    for slot, member in (begun.by_slot | {member.slot: member for member in move.members}).items():
+    before, after = (
+        Counter(node_id for node_ids in sets for node_id in node_ids) for sets in (begun.homes, move.placement)
+    )
+    for node_id, member in (begun.by_node_id | {member.node_id: member for member in move.members}).items():
         yield Share(
             member.name,
             member.zone,
-            "joins" if slot in move.joining else "leaves" if slot in begun.leaving else "stays",
-            slot not in dead,
-            before[slot],
-            after[slot],
+            "joins" if node_id in move.joining else "leaves" if node_id in begun.leaving else "stays",
+            node_id not in dead,
+            before[node_id],
+            after[node_id],
         )
 
 
@@ -79,15 +81,15 @@ def _transfers(begun: Topology, move: Move, weights: Mapping[int, Weighed]) -> I
 
 def _refusals(begun: Topology, move: Move, dead: Collection[int]) -> Iterator[str]:
     def absent(sets: list[tuple[int, ...]]) -> str:
-        return ", ".join(begun.names({slot for slots in sets for slot in slots if slot in dead}))
+        return ", ".join(begun.names({node_id for node_ids in sets for node_id in node_ids if node_id in dead}))
 
     if lost := [begun.homes[one] for one in begun.moving if _spare(begun.homes[one], dead) < 0]:
         yield (
             f"{len(lost)} partitions that would move have no majority without {absent(lost)}, where the last copy of "
             "acknowledged writes may be; bring back who is away, or see `kvstore cluster recover`"
         )
-    coming = [*(move.placement[one] for one in begun.moving), tuple(member.slot for member in move.members)]
-    if short := [slots for slots in coming if _spare(slots, dead) < 0]:
+    coming = [*(move.placement[one] for one in begun.moving), tuple(member.node_id for member in move.members)]
+    if short := [node_ids for node_ids in coming if _spare(node_ids, dead) < 0]:
         yield f"there would be no majority without {absent(short)}; bring back who is away, or stage that it leaves"
 
 
@@ -97,17 +99,17 @@ def _of_the_absent(before: Topology, begun: Topology, move: Move, dead: Collecti
             f"{name} does not answer, and is given up for dead: weak and eventual writes that it alone has "
             "acknowledged, and had not handed on, are lost. Strong writes are not"
         )
-    touched = {slot for one in begun.moving for slot in set(begun.homes[one]) ^ set(move.placement[one])}
+    touched = {node_id for one in begun.moving for node_id in set(begun.homes[one]) ^ set(move.placement[one])}
     for name in begun.names(touched.intersection(dead).difference(move.given_up)):
         yield f"{name} does not answer, and gains or gives up partitions: the change waits until it is back"
     for member in before.members:
-        if (peer := begun.by_slot[member.slot].peer) != member.peer:
+        if (peer := begun.by_node_id[member.node_id].peer) != member.peer:
             yield f"{member.name} is called at {peer} from the commit on, also after an abort: give it that --peer"
 
 
 def _of_the_shape(before: Topology, move: Move) -> Iterator[str]:
     n = len(move.placement[0])
-    zones = {member.slot: member.zone for member in move.members}
+    zones = {member.node_id: member.zone for member in move.members}
     if n < move.replicas:
         yield f"{move.replicas} replicas are asked for, and there will be members for {n}; N rises when more join"
     if n < before.n:
@@ -117,7 +119,7 @@ def _of_the_shape(before: Topology, move: Move) -> Iterator[str]:
     if any(zones.values()):
         if without := [member.name for member in move.members if not member.zone]:
             yield f"no zone is named for {', '.join(without)}, which counts as one more; see `kvstore cluster zone`"
-        counts = [Counter(map(zones.__getitem__, slots)) for slots in move.placement]
+        counts = [Counter(map(zones.__getitem__, node_ids)) for node_ids in move.placement]
         if n >= 3 and any(n - max(count.values()) < majority(n) for count in counts):
             yield "there are too few zones: when one of them fails, some partitions have no majority"
 
@@ -127,7 +129,7 @@ def loss_of(before: Topology, forced: Topology, whole: Collection[int]) -> Loss:
     move = forced.move
     left = remains(before, whole)
     assert move is not None
-    lost = tuple(one for one, slots in left.items() if not set(slots).intersection(before.homes[one]))
+    lost = tuple(one for one, node_ids in left.items() if not set(node_ids).intersection(before.homes[one]))
     behind = tuple(one for one in left if one not in lost)
     forgotten = before.names(move.given_up)
     warnings = []

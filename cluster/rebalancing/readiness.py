@@ -29,7 +29,12 @@ def is_streamed(topology: Topology, reports: Reports) -> bool:
 
 def gaining(topology: Topology, move: Move) -> set[int]:
     """Who is to get a partition that it has not."""
-    return {slot for old, new in zip(topology.homes, move.placement, strict=True) for slot in new if slot not in old}
+    return {
+        node_id
+        for old, new in zip(topology.homes, move.placement, strict=True)
+        for node_id in new
+        if node_id not in old
+    }
 
 
 def obstacles(topology: Topology, reports: Reports) -> Iterator[str]:
@@ -37,25 +42,25 @@ def obstacles(topology: Topology, reports: Reports) -> Iterator[str]:
     move = topology.move
     if move is None:
         return
-    for slots in dict.fromkeys((move.electorate, tuple(member.slot for member in move.members))):
-        if len(reports.keys() & slots) < majority(len(slots)):
-            yield f"a majority of {', '.join(topology.names(slots))}"
-    forgetful = [slot for slot in move.electorate if slot in reports and not reports[slot].is_voting]
+    for node_ids in dict.fromkeys((move.electorate, tuple(member.node_id for member in move.members))):
+        if len(reports.keys() & node_ids) < majority(len(node_ids)):
+            yield f"a majority of {', '.join(topology.names(node_ids))}"
+    forgetful = [node_id for node_id in move.electorate if node_id in reports and not reports[node_id].is_voting]
     if len(move.electorate) - len(forgetful) < majority(len(move.electorate)):
         yield f"{', '.join(topology.names(forgetful))}: votes were lost; if that lasts, see `kvstore cluster recover`"
     if topology.is_ending:
         return
     arriving = gaining(topology, move).union(move.joining)
     leaving = topology.leaving.difference(move.given_up)
-    for slot in sorted(arriving | leaving):
-        name = topology.name_of(slot)
-        report = reports.get(slot)
+    for node_id in sorted(arriving | leaving):
+        name = topology.name_of(node_id)
+        report = reports.get(node_id)
         if report is None:
             way_out = "recover" if move.is_forced else "abort"
-            yield f"{name}: it does not answer at {topology.by_slot[slot].peer}; if it stays away, {way_out}"
-        elif slot in arriving and (reason := _why_not_ready(topology, report, reports)) is not None:
+            yield f"{name}: it does not answer at {topology.by_node_id[node_id].peer}; if it stays away, {way_out}"
+        elif node_id in arriving and (reason := _why_not_ready(topology, report, reports)) is not None:
             yield f"{name}: {reason}"
-        elif slot in leaving and report.owes and move.phase is Phase.STREAMING:
+        elif node_id in leaving and report.owes and move.phase is Phase.STREAMING:
             yield f"{name}: it hands on {report.owes} weak writes that it keeps for others"
 
 
@@ -75,5 +80,5 @@ def _why_not_ready(topology: Topology, report: Reported, reports: Reports) -> st
 def is_calm(topology: Topology, reports: Reports) -> bool:
     """Whether no request would notice the next epoch. Nothing but that rests on it."""
     is_linked = not any(reports.keys() & report.unreached for report in reports.values())
-    is_owed = topology.is_ending and any(reports[slot].owes for slot in reports.keys() & topology.leaving)
+    is_owed = topology.is_ending and any(reports[node_id].owes for node_id in reports.keys() & topology.leaving)
     return is_linked and not is_owed and all(report.is_quiet for report in reports.values())

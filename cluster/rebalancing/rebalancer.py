@@ -90,9 +90,9 @@ class Mover:
         topology = self._parts.topology()
         if self._shedding is not None:
             self._shedding.cancel()
-        has_handed_on = any(one.slot == parts.slot and not one.is_given_up for one in topology.former)
-        is_given_up = topology.move is not None and parts.slot in topology.move.given_up
-        sheds = topology.is_changed and (has_handed_on or parts.slot in topology.by_slot) and not is_given_up
+        has_handed_on = any(one.node_id == parts.node_id and not one.is_given_up for one in topology.former)
+        is_given_up = topology.move is not None and parts.node_id in topology.move.given_up
+        sheds = topology.is_changed and (has_handed_on or parts.node_id in topology.by_node_id) and not is_given_up
         self._shedding = parts.tasks.spawn(self.holdings.shed(), "drop what has moved") if sheds else None
 
     def report(self, request: Report, respond: Respond, token: int) -> None:
@@ -115,8 +115,8 @@ class Mover:
             is_voting=not self._register.is_forgotten,
             is_tidy=self._shedding is None or self._shedding.done(),
             is_quiet=is_quiet and not self._are_watches_behind(),
-            unreached=[slot for slot in topology.by_slot if not parts.context.transport.is_alive(slot)],
-            owes=self._owes(topology, request) if parts.slot in topology.leaving else 0,
+            unreached=[node_id for node_id in topology.by_node_id if not parts.context.transport.is_alive(node_id)],
+            owes=self._owes(topology, request) if parts.node_id in topology.leaving else 0,
             shares=stream.shares if stream else {},
             keys=stream.streamed.keys if stream else 0,
             bytes=stream.streamed.bytes if stream else 0,
@@ -150,7 +150,7 @@ class Mover:
                     await register.change(topology)
                 if (
                     topology.move is not None
-                    and parts.context.peer_health.primary_of(topology.electorate) == parts.slot
+                    and parts.context.peer_health.primary_of(topology.electorate) == parts.node_id
                 ):
                     await self._step(topology)
             was_open = register.is_open
@@ -171,8 +171,12 @@ class Mover:
     async def reports(self, topology: Topology, request: Report | None = None) -> Reports:
         """Of all members that answer in that epoch. Raises EpochEnded."""
         context = self._parts.context
-        slots = list(filter(context.peer_health.can_move, topology.by_slot))
-        answers = await asyncio.gather(*(ask(context.transport, slot, request or Report(), ANSWER_S) for slot in slots))
+        node_ids = list(filter(context.peer_health.can_move, topology.by_node_id))
+        answers = await asyncio.gather(
+            *(ask(context.transport, node_id, request or Report(), ANSWER_S) for node_id in node_ids)
+        )
         if self._parts.topology() is not topology:
             raise EpochEnded
-        return {slot: answer for slot, answer in zip(slots, answers, strict=True) if isinstance(answer, Reported)}
+        return {
+            node_id: answer for node_id, answer in zip(node_ids, answers, strict=True) if isinstance(answer, Reported)
+        }

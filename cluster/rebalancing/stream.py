@@ -120,21 +120,21 @@ class Stream:
     def _is_mine(self, partition: int) -> bool:
         """One who gains it does it, so that values travel once."""
         old, new = self._topology.sets[partition]
-        gaining = [slot for slot in new if slot not in old]
+        gaining = [node_id for node_id in new if node_id not in old]
         streaming = gaining[partition % len(gaining)] if gaining else self._roster.primary_of(new)
-        return streaming == self._parts.slot and self._roster.is_writable(self._parts.slot, needs_room=False)
+        return streaming == self._parts.node_id and self._roster.is_writable(self._parts.node_id, needs_room=False)
 
     async def _page(self, partition: int) -> None:
         old, new = self._topology.sets[partition]
         surveys = await self._survey(partition)
         end = end_of(surveys.values())
-        rows = {slot: _rows_up_to(survey.rows, end) for slot, survey in surveys.items()}
-        sources = {slot: rows[slot] for slot in old if slot in rows}
-        targets = {slot: rows[slot] for slot in new if slot in rows}
+        rows = {node_id: _rows_up_to(survey.rows, end) for node_id, survey in surveys.items()}
+        sources = {node_id: rows[node_id] for node_id in old if node_id in rows}
+        targets = {node_id: rows[node_id] for node_id in new if node_id in rows}
         to_copy, to_settle = compare(sources, targets, partition)
         for (source, lacking), agreed in to_copy.items():
             to_settle += await self._copy(partition, source, lacking, agreed)
-        losing = [slot for slot in sources if slot not in new]
+        losing = [node_id for node_id in sources if node_id not in new]
         await work_on_all(to_settle, partial(self._settle, losing), ROUNDS_AT_ONCE)
         if end is not None:
             self.streamed.reached[partition] = end
@@ -148,23 +148,23 @@ class Stream:
 
     async def _survey(self, partition: int) -> dict[int, Surveyed]:
         """The next page of all replicas that are there. Raises _Waits where these are too few."""
-        slots = self._topology.replica_slots[partition]
-        there = self._roster.readable(slots)
+        node_ids = self._topology.replica_ids[partition]
+        there = self._roster.readable(node_ids)
         if not self.suffice(partition, there):
-            absent = ", ".join(self._topology.names(set(slots) - set(there)))
+            absent = ", ".join(self._topology.names(set(node_ids) - set(there)))
             raise _Waits(f"{absent}: away or unfit, and needed for partitions that move")
         survey = Survey(partition, self.streamed.reached.get(partition), self._pace.begin() * LISTED_PER_STEP)
         surveys = await self._ask_all(there, survey, Surveyed)
         await self._pace.rest(max(len(one.rows) for one in surveys.values()) // LISTED_PER_STEP)
         return surveys
 
-    def suffice(self, partition: int, slots: Collection[int]) -> bool:
+    def suffice(self, partition: int, node_ids: Collection[int]) -> bool:
         """Whether these are both majorities, with all who gain the partition, and all the living who give it up."""
         (old, new) = map(set, self._topology.sets[partition])
         move = self._topology.move
         assert move is not None
-        are_majorities = all(len(one.intersection(slots)) >= majority(len(one)) for one in (old, new))
-        return are_majorities and (old ^ new).difference(move.given_up).issubset(slots)
+        are_majorities = all(len(one.intersection(node_ids)) >= majority(len(one)) for one in (old, new))
+        return are_majorities and (old ^ new).difference(move.given_up).issubset(node_ids)
 
     async def _copy(self, partition: int, source: int, lacking: tuple[int, ...], rows: list[Row]) -> list[bytes]:
         """Brings what these rows of the source stand for to those who lack it; the keys with which that did not do."""
@@ -210,17 +210,17 @@ class Stream:
             names = ", ".join(self._topology.names(self._topology.replicas_of(key)))
             raise _Waits(f"{names}: too few of them take writes to settle a key on which they differ")
 
-    async def _ask_all(self, slots: Iterable[int], request: Request, kind: type[Granting]) -> dict[int, Granting]:
+    async def _ask_all(self, node_ids: Iterable[int], request: Request, kind: type[Granting]) -> dict[int, Granting]:
         """What each of them answers. Raises _Waits unless all grant it."""
-        asked = list(slots)
+        asked = list(node_ids)
         transport = self._parts.context.transport
-        answers = await asyncio.gather(*(ask(transport, slot, request, ANSWER_S) for slot in asked))
+        answers = await asyncio.gather(*(ask(transport, node_id, request, ANSWER_S) for node_id in asked))
         granted: dict[int, Granting] = {}
-        for slot, answer in zip(asked, answers, strict=True):
+        for node_id, answer in zip(asked, answers, strict=True):
             if not isinstance(answer, kind):
                 why = answer.reason if isinstance(answer, Unhealthy) else "it does not answer"
-                raise _Waits(f"{self._topology.name_of(slot)}: {why}")
-            granted[slot] = answer
+                raise _Waits(f"{self._topology.name_of(node_id)}: {why}")
+            granted[node_id] = answer
         return granted
 
 
@@ -233,12 +233,12 @@ def compare(
     """
     to_copy: defaultdict[tuple[int, tuple[int, ...]], list[Row]] = defaultdict(list)
     to_settle: list[bytes] = []
-    first, *others = sorted(sources, key=lambda slot: (slot + turn) % len(sources))
+    first, *others = sorted(sources, key=lambda node_id: (node_id + turn) % len(sources))
     for key in {key: None for rows in sources.values() for key in rows}:
         source = first
         row = sources[first].get(key)
-        for slot in others:
-            other = sources[slot].get(key)
+        for node_id in others:
+            other = sources[node_id].get(key)
             if (
                 row is None
                 or other is None
@@ -246,11 +246,11 @@ def compare(
             ):
                 row = None
             elif other.promised > row.promised:
-                source = slot
+                source = node_id
                 row = other
         if row is None:
             to_settle.append(key)
-        elif lacking := tuple([slot for slot, rows in targets.items() if not _covers(rows.get(key), row)]):
+        elif lacking := tuple([node_id for node_id, rows in targets.items() if not _covers(rows.get(key), row)]):
             to_copy[source, lacking].append(row)
     return to_copy, to_settle
 

@@ -138,16 +138,17 @@ class TopologyRegister:
             after = self.changed(before, function)
             return None if after == before else _encode(after)
 
-        slots = topology.electorate
+        node_ids = topology.electorate
         was_sent = False
         deadline_s = self._context.clock.monotonic_s() + DECIDE_S
         while self._context.clock.monotonic_s() < deadline_s:
-            proposer = self._proposer(topology, Compute(applied, 0, ""), majority(len(slots)))
-            end = await self._run(topology, proposer, slots, deadline_s)
+            proposer = self._proposer(topology, Compute(applied, 0, ""), majority(len(node_ids)))
+            end = await self._run(topology, proposer, node_ids, deadline_s)
             if isinstance(end, Chosen | Refuted):
                 return self._chosen(end.record)
             was_sent = was_sent or proposer.sent is not None
-        few = f"No majority of the members ({majority(len(slots))} of {', '.join(topology.names(slots))}) has answered"
+        names = ", ".join(topology.names(node_ids))
+        few = f"No majority of the members ({majority(len(node_ids))} of {names}) has answered"
         if was_sent:
             raise ChangeUnknown(f"{few} in time. It may take effect, now or later; `kvstore cluster plan` tells")
         raise ChangeUnavailable(
@@ -174,14 +175,14 @@ class TopologyRegister:
         )
 
     async def _run(
-        self, topology: Topology, proposer: Proposer, slots: tuple[int, ...], deadline_s: float
+        self, topology: Topology, proposer: Proposer, node_ids: tuple[int, ...], deadline_s: float
     ) -> Chosen | Refuted | Uncertain | None:
         """None where the time is up. Raises EpochEnded."""
         ended: asyncio.Future[Chosen | Refuted | Uncertain | None] = asyncio.get_running_loop().create_future()
         if self._parts.topology() is topology:
             on_end = partial(settle, ended)
             ProtocolDriver(
-                self._context, proposer.key, proposer.run(), slots, deadline_s, on_end, partial(on_end, None)
+                self._context, proposer.key, proposer.run(), node_ids, deadline_s, on_end, partial(on_end, None)
             ).start()
             await ended
         if self._parts.topology() is not topology:
@@ -203,10 +204,10 @@ class TopologyRegister:
     async def relearn(self, above_all: Callable[[], int]) -> None:
         """Tries a round without this member, as repair/amnesia/rounds.py does for a key. Raises EpochEnded."""
         topology = self._parts.topology()
-        own = self._parts.slot
+        own = self._parts.node_id
         roster = self._context.peer_health
         size = len(topology.electorate)
-        others = tuple(slot for slot in topology.electorate if slot != own)
+        others = tuple(node_id for node_id in topology.electorate if node_id != own)
         needed = size - majority(size) + 1 if own in topology.electorate else majority(size)
         if others:
             if sum(map(roster.can_move, roster.writable(others, needs_room=False))) < needed:
@@ -227,15 +228,15 @@ class _ToCells:
     def __init__(self, context: ProtocolContext) -> None:
         self._context = context
 
-    def send(self, slot: int, request: Request, on_answer: OnAnswer) -> None:
+    def send(self, node_id: int, request: Request, on_answer: OnAnswer) -> None:
         assert isinstance(request, Read | Prepare | Accept), "a proposer asks for nothing else"
-        if self.is_alive(slot):
-            self._context.transport.send(slot, OnTopology(request), on_answer)
+        if self.is_alive(node_id):
+            self._context.transport.send(node_id, OnTopology(request), on_answer)
         else:
-            asyncio.get_running_loop().call_soon(on_answer, slot, LOST_UNSENT)
+            asyncio.get_running_loop().call_soon(on_answer, node_id, LOST_UNSENT)
 
-    def is_alive(self, slot: int) -> bool:
-        return self._context.peer_health.can_move(slot)
+    def is_alive(self, node_id: int) -> bool:
+        return self._context.peer_health.can_move(node_id)
 
 
 def _key_of(topology: Topology) -> bytes:

@@ -110,17 +110,19 @@ class Recovery:
                   reason=reason, partitions=len(self._fitness.recovering))  # fmt: skip
         self._tasks.spawn(self._run(), "recovery")
 
-    def heard(self, slot: int, ballot: int, sent_s: float) -> None:
+    def heard(self, node_id: int, ballot: int, sent_s: float) -> None:
         """A peer was asked at that moment, and has said which ballots it knows of.
 
         The first answer to a question that was sent since this node is barred tells of all that it can have granted.
         """
         if self._is_running and sent_s >= self._barred_s:
-            self._heard_since.setdefault(slot, ballot)
+            self._heard_since.setdefault(node_id, ballot)
 
     def _bar_all(self) -> None:
         topology = self._topology()
-        self._fitness.recovering = {one for one in range(topology.partitions) if topology.keeps(self._parts.slot, one)}
+        self._fitness.recovering = {
+            one for one in range(topology.partitions) if topology.keeps(self._parts.node_id, one)
+        }
         self._fitness.bar(HealthFlag.RECOVERING, self._words())
 
     def _words(self) -> str:
@@ -213,10 +215,10 @@ class Recovery:
 
     async def _choose_ballot(self, partition: int, others: tuple[int, ...]) -> int:
         """R: above all that this replica can have answered. Who is to be a witness has said what ballots it knows."""
-        heard = [slot for slot in others if slot in self._heard_since]
+        heard = [node_id for node_id in others if node_id in self._heard_since]
         if not self._rounds.suffice(partition)(heard):
             raise _NotNow(self._silent(others, heard, "for word of"))
-        if self._round == NONE or any(self._heard_since[slot] >= self._round for slot in heard):
+        if self._round == NONE or any(self._heard_since[node_id] >= self._round for node_id in heard):
             self._round = self._ballots.tick(self._rounds.above_all())
         ballot = self._round
         await self._parts.ballots_durable()
@@ -224,10 +226,10 @@ class Recovery:
 
     async def _raise_promises(self, partition: int, ballot: int, others: tuple[int, ...]) -> tuple[list[int], int]:
         """The replicas that promised the ballot for the whole partition, and the highest of their floors."""
-        heard = [slot for slot in others if self._heard_since.get(slot, ballot) < ballot]
+        heard = [node_id for node_id in others if self._heard_since.get(node_id, ballot) < ballot]
         request = RaisePromise(partition, ballot)
-        answers = await asyncio.gather(*(self._rounds.ask(slot, request) for slot in heard))
-        granted = {slot: a for slot, a in zip(heard, answers, strict=True) if isinstance(a, PromiseRaised)}
+        answers = await asyncio.gather(*(self._rounds.ask(node_id, request) for node_id in heard))
+        granted = {node_id: a for node_id, a in zip(heard, answers, strict=True) if isinstance(a, PromiseRaised)}
         if not self._rounds.suffice(partition)(granted):
             raise _NotNow(self._silent(others, granted, "for the promises of"))
         floor = max((*(answer.floor for answer in granted.values()), self._marks.floors.get(partition, NONE)))
@@ -238,7 +240,7 @@ class Recovery:
     ) -> Place | None:
         """Recovers the keys behind `after` that one page of each witness covers; where that ends, None at the end."""
         request = Inventory(partition, after, PAGE_ROWS)
-        answers = await asyncio.gather(*(self._rounds.ask(slot, request) for slot in witnesses))
+        answers = await asyncio.gather(*(self._rounds.ask(node_id, request) for node_id in witnesses))
         pages = [answer for answer in answers if isinstance(answer, Inventoried)]
         if len(pages) < len(witnesses):
             raise _NotNow(f"for what {' and '.join(self._topology().names(witnesses))} hold of partition {partition}")
@@ -277,8 +279,8 @@ class Recovery:
     async def _fetch(self, key: bytes, ballot: int, witnesses: list[int]) -> Record | None:
         """The record of that ballot from one of the witnesses; None when none has it any more."""
         turn = hash(ballot) % len(witnesses)
-        for slot in witnesses[turn:] + witnesses[:turn]:
-            answer = await self._rounds.ask(slot, Read(key, value=True))
+        for node_id in witnesses[turn:] + witnesses[:turn]:
+            answer = await self._rounds.ask(node_id, Read(key, value=True))
             if isinstance(answer, Held) and answer.record is not None and answer.record.ballot == ballot:
                 return answer.record
         return None
@@ -292,7 +294,7 @@ class Recovery:
         return True
 
     def _silent(self, others: Iterable[int], heard: Iterable[int], what: str) -> str:
-        missing = [slot for slot in others if slot not in set(heard)]
+        missing = [node_id for node_id in others if node_id not in set(heard)]
         return f"{what} {', '.join(self._topology().names(missing))}"
 
 

@@ -52,17 +52,17 @@ class Rounds:
         self.seen: dict[int, int] = {}
         """The highest ballot that each peer said it knows of, by slot."""
 
-    def heard(self, slot: int, ballot: int) -> None:
+    def heard(self, node_id: int, ballot: int) -> None:
         """A peer has said which ballots it knows of: none above this one."""
-        self.seen[slot] = max(ballot, self.seen.get(slot, 0))
+        self.seen[node_id] = max(ballot, self.seen.get(node_id, 0))
 
     def suffice(self, partition: int) -> Callable[[Collection[int]], bool]:
         """Says whether these others share a replica with every majority of the partition that this one was part of.
 
         A majority has majority - 1 of the n - 1 others beside it. With three replicas these are both others.
         """
-        sets = [set(slots) for slots in self._topology().sets[partition] if slots != (self._parts.slot,)]
-        return lambda slots: all(len(one.intersection(slots)) > len(one) - majority(len(one)) for one in sets)
+        sets = [set(node_ids) for node_ids in self._topology().sets[partition] if node_ids != (self._parts.node_id,)]
+        return lambda node_ids: all(len(one.intersection(node_ids)) > len(one) - majority(len(one)) for one in sets)
 
     def above_all(self, margin: bool = True) -> int:
         """No ballot that was given out up to now is above this one.
@@ -95,11 +95,11 @@ class Rounds:
         below = self._context.random.randrange
         ballots.absorb(ballot_of(unix_ms_of(ballots.highest) + below(1, ASIDE_MS_MAX), below(COUNTERS_MAX), 0))
 
-    async def ask(self, slot: int, request: Request) -> PeerResult:
+    async def ask(self, node_id: int, request: Request) -> PeerResult:
         """One message to one replica; Lost when nothing came in time."""
-        return await ask(self._context.transport, slot, request, ANSWER_S)
+        return await ask(self._context.transport, node_id, request, ANSWER_S)
 
-    async def settle(self, key: bytes, slots: tuple[int, ...], above: int) -> Settlement | None:
+    async def settle(self, key: bytes, node_ids: tuple[int, ...], above: int) -> Settlement | None:
         """Settles the key on the others, under ballots above that one. None: they could not be brought together now."""
         highest = above
 
@@ -115,7 +115,7 @@ class Rounds:
         deadline_s = self._context.clock.monotonic_s() + SETTLE_S
         end = partial(settle, ended)
         ProtocolDriver(
-            self._context, key, proposer.run(), slots, deadline_s, end, partial(end, None), topology, votes
+            self._context, key, proposer.run(), node_ids, deadline_s, end, partial(end, None), topology, votes
         ).start()
         result = await ended
         return (

@@ -55,7 +55,7 @@ class Verification:
 
     def __init__(
         self,
-        own_slot: int,
+        own_id: int,
         members: Callable[[], Iterable[int]],
         name_of: Callable[[int], str],
         *,
@@ -68,7 +68,7 @@ class Verification:
         sets: for a folder that was copied or moved since its node ran last, the replica sets that it is in. Of a write
         that it forgot only the others of one majority may have heard; so one of every such majority has to answer.
         """
-        self._own_slot = own_slot
+        self._own_id = own_id
         self._members = members
         self._name_of = name_of
         self._incarnation = incarnation
@@ -83,7 +83,7 @@ class Verification:
 
     def answered(
         self,
-        slot: int,
+        node_id: int,
         remembered: Remembered | None,
         bars: HealthFlag = NO_BARS,
         *,
@@ -101,23 +101,23 @@ class Verification:
         "nothing" to the next folder, too; so it has not answered. That it remembers more counts all the same.
         """
         if bars & HealthFlag.RECOVERING:
-            if self._is_all_that_is_left(slot):
-                self._answered.add(slot)
+            if self._is_all_that_is_left(node_id):
+                self._answered.add(node_id)
             return self.look()
-        reason = self._contradiction(slot, remembered)
+        reason = self._contradiction(node_id, remembered)
         if reason is not None and bars & HealthFlag.UNVERIFIED:
             return self.look()
         if reason is not None:
             self.lose(reason)
         if is_noted:
-            self._answered.add(slot)
-            self._recalls[slot] = recall
+            self._answered.add(node_id)
+            self._recalls[node_id] = recall
         return self.look()
 
     def _is_all_that_is_left(self, recovering: int) -> bool:
         """Of two members: nobody else could remember this one, and the other can recover from nobody else. Not where
         this folder is new or a copy, for then both have lost something."""
-        return set(self._members()) == {self._own_slot, recovering} and self._began_with > 0 and not self.is_copied
+        return set(self._members()) == {self._own_id, recovering} and self._began_with > 0 and not self.is_copied
 
     def look(self) -> Standing:
         """Where this node stands by now."""
@@ -131,8 +131,8 @@ class Verification:
 
         It is taken to be whole all the same where the others are too few to do without it, or were copied themselves.
         """
-        unsure = [slot for slot, recall in self._recalls.items() if recall == Recall.AT_LEAST]
-        sure = {slot for slot, recall in self._recalls.items() if recall != Recall.FAINT}
+        unsure = [node_id for node_id, recall in self._recalls.items() if recall == Recall.AT_LEAST]
+        sure = {node_id for node_id, recall in self._recalls.items() if recall != Recall.FAINT}
         if self.is_copied and unsure and len(sure) >= majority(len(set(self._members()))) and self._are_enough(sure):
             self.lose(
                 "its folder was copied or moved since it ran last, and may be an older state of itself: "
@@ -146,11 +146,13 @@ class Verification:
 
     def _are_enough(self, answered: Collection[int]) -> bool:
         members = set(self._members())
-        others = set(answered) - {self._own_slot}
+        others = set(answered) - {self._own_id}
         if len(others & members) + 1 < majority(len(members)):
             return False
-        sets = [set(slots) for slots in self._sets()] if self._sets is not None else []
-        return all(len(others & slots) > len(slots) - majority(len(slots)) for slots in sets if len(slots) > 1)
+        sets = [set(node_ids) for node_ids in self._sets()] if self._sets is not None else []
+        return all(
+            len(others & node_ids) > len(node_ids) - majority(len(node_ids)) for node_ids in sets if len(node_ids) > 1
+        )
 
     def lose(self, reason: str) -> None:
         """It is known, for this reason, that the memory is not whole."""
@@ -168,7 +170,7 @@ class Verification:
     def question(self) -> str:
         """For whose answer an unverified node waits, in words."""
         members = sorted(self._members())
-        silent = [self._name_of(slot) for slot in members if slot not in self._answered | {self._own_slot}]
+        silent = [self._name_of(node_id) for node_id in members if node_id not in self._answered | {self._own_id}]
         if self._sets is not None:
             return (
                 "this node's folder was copied or moved since it ran last, and may be older than what it has promised; "
@@ -181,10 +183,10 @@ class Verification:
             f"Not heard yet: {', '.join(silent)}"
         )
 
-    def _contradiction(self, slot: int, remembered: Remembered | None) -> str | None:
+    def _contradiction(self, node_id: int, remembered: Remembered | None) -> str | None:
         if remembered is None:
             return None
-        name = self._name_of(slot)
+        name = self._name_of(node_id)
         if remembered.is_superseded:
             return f"another process works as this member, as {name} has heard: on a copy of this folder, perhaps"
         if self._is_recovered:

@@ -72,7 +72,7 @@ class Recollection:
         self.boot = self._new_boot()
         self._is_noting = False
         self.peers = PeerMemory(engine.facts.get(PEERS))
-        self._noted = set(self.peers.slots)  # those of whom something is on disk
+        self._noted = set(self.peers.node_ids)  # those of whom something is on disk
         began_with = engine.commit_sequence
         if noted := engine.facts.get(UNVERIFIED_FROM):
             began_with = min(began_with, int(noted))
@@ -80,12 +80,12 @@ class Recollection:
         self._unverified_from: int | None = began_with
         """Until the disk knows that this run is verified, or it recovers."""
         self.verification = Verification(
-            parts.slot,
-            lambda: {*topology().electorate, parts.slot},
-            lambda slot: topology().name_of(slot),
+            parts.node_id,
+            lambda: {*topology().electorate, parts.node_id},
+            lambda node_id: topology().name_of(node_id),
             incarnation=engine.incarnation,
             began_with=began_with,
-            sets=self._sets_if_copied(engine.facts.get(PLACE, b""), place, topology, parts.slot),
+            sets=self._sets_if_copied(engine.facts.get(PLACE, b""), place, topology, parts.node_id),
         )
         self._place = place.encode()
         if unfinished := engine.facts.get(RECOVERY):
@@ -104,11 +104,11 @@ class Recollection:
 
     @staticmethod
     def _sets_if_copied(
-        noted: bytes, place: str, topology: Callable[[], Topology], own_slot: int
+        noted: bytes, place: str, topology: Callable[[], Topology], own_id: int
     ) -> Callable[[], Iterable[Collection[int]]] | None:
         if not noted or not place or noted.split()[0] == place.encode():
             return None
-        return lambda: [one for sets in (*topology().sets, [topology().electorate]) for one in sets if own_slot in one]
+        return lambda: [one for sets in (*topology().sets, [topology().electorate]) for one in sets if own_id in one]
 
     def start(self) -> None:
         """Begins to look after the node's memory, and its peers'."""
@@ -124,15 +124,15 @@ class Recollection:
 
     def beaten_by(self, beat: Heartbeat) -> Remembered | None:
         """A peer has beaten; what it is to be told that was remembered of it before this run of its process."""
-        told = self.peers.tell(beat.slot, beat.boot)
+        told = self.peers.tell(beat.node_id, beat.boot)
         bars = HealthFlag(beat.fitness)
         if bars & HealthFlag.RECOVERING:
-            self.peers.recovers(beat.slot, beat.boot)
+            self.peers.recovers(beat.node_id, beat.boot)
         elif bars & HealthFlag.UNVERIFIED:
-            self.peers.asked(beat.slot, beat.incarnation, beat.boot)
+            self.peers.asked(beat.node_id, beat.incarnation, beat.boot)
         else:
-            self.peers.met(beat.slot, beat.incarnation, beat.boot, beat.commit_sequence)
-        if self.peers.has_news(beat.slot):
+            self.peers.met(beat.node_id, beat.incarnation, beat.boot, beat.commit_sequence)
+        if self.peers.has_news(beat.node_id):
             self._note_peers()
         return told
 
@@ -140,26 +140,26 @@ class Recollection:
         """How well it remembers who beats."""
         if self.verification.is_copied:
             return Recall.FAINT
-        return Recall.AT_LEAST if self.peers.may_be_more(beat.slot, beat.boot) else Recall.EXACT
+        return Recall.AT_LEAST if self.peers.may_be_more(beat.node_id, beat.boot) else Recall.EXACT
 
-    def has_noted(self, slot: int) -> bool:
+    def has_noted(self, node_id: int) -> bool:
         """Whether it would be noticed, if this node were killed now, that the peer comes back on another folder."""
-        return slot in self._noted
+        return node_id in self._noted
 
-    def answered(self, slot: int, alive: Alive, sent_s: float, boot: int) -> None:
+    def answered(self, node_id: int, alive: Alive, sent_s: float, boot: int) -> None:
         """A peer has answered the beat that was sent at that moment of the monotonic clock, and as that run.
 
         What it remembers besides a run that has ended in a recovery says nothing of this one: such a beat may have been
         overtaken, and its answer then says that another run came after it, which is this one.
         """
-        self.rounds.heard(slot, alive.ballot)
+        self.rounds.heard(node_id, alive.ballot)
         if boot != self.boot:
             return
-        if slot in self._noted:
-            self.recovery.heard(slot, alive.ballot, sent_s)
+        if node_id in self._noted:
+            self.recovery.heard(node_id, alive.ballot, sent_s)
         bars = HealthFlag(alive.fitness)
         self._stand(
-            self.verification.answered(slot, alive.remembered, bars, is_noted=alive.is_noted, recall=alive.recall)
+            self.verification.answered(node_id, alive.remembered, bars, is_noted=alive.is_noted, recall=alive.recall)
         )
 
     def mark(self) -> tuple[int, int]:
@@ -241,9 +241,9 @@ class Recollection:
     async def _run(self) -> None:
         while True:
             await asyncio.sleep(LOOK_S)
-            if self.peers.is_worth_writing(lambda slot: not self._context.transport.is_alive(slot)):
+            if self.peers.is_worth_writing(lambda node_id: not self._context.transport.is_alive(node_id)):
                 self._note_peers()
 
     def _note_peers(self) -> None:
-        slots = self.peers.slots
-        self._commits.when(self._commits.set_fact(PEERS, self.peers.pack()), partial(self._noted.update, slots))
+        node_ids = self.peers.node_ids
+        self._commits.when(self._commits.set_fact(PEERS, self.peers.pack()), partial(self._noted.update, node_ids))

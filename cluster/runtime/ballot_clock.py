@@ -17,9 +17,9 @@ from collections.abc import Callable
 
 from kvstore.cluster.runtime.clock import Clock
 from kvstore.cluster.runtime.tasks import safely
-from kvstore.storage.ballot import COUNTER_BITS, COUNTERS_MAX, EPOCH_MS, NONE, SLOT_BITS, SLOTS_MAX, unix_ms_of
+from kvstore.storage.ballot import COUNTER_BITS, COUNTERS_MAX, EPOCH_MS, NODE_ID_BITS, NODE_IDS_MAX, NONE, unix_ms_of
 
-BALLOT_MS_SHIFT = COUNTER_BITS + SLOT_BITS
+BALLOT_MS_SHIFT = COUNTER_BITS + NODE_ID_BITS
 
 SEALED_MS = 1 << 62
 """Stands for a ceiling that will never be asked for again."""
@@ -32,21 +32,21 @@ each half of it, and only while ballots are given out."""
 
 def ballot_below(ballot: int, steps: int) -> int:
     """So many steps below a ballot, of the room that was left there."""
-    return ballot - (steps << SLOT_BITS)
+    return ballot - (steps << NODE_ID_BITS)
 
 
 class BallotClock:
     """Gives out ballots; not for several threads."""
 
     def __init__(
-        self, clock: Clock, slot: int, ceiling_ms: int, reserve: Callable[[int, Callable[[], None]], None]
+        self, clock: Clock, node_id: int, ceiling_ms: int, reserve: Callable[[int, Callable[[], None]], None]
     ) -> None:
         """ceiling_ms: the one found on disk, 0 for a new folder.
 
         reserve(ceiling_ms, done) puts a new ceiling on disk and then calls done.
         """
         self._clock = clock
-        self._slot = slot
+        self._node_id = node_id
         self._reserve = reserve
         self._offset_ms = clock.wall_ms() - int(clock.monotonic_s() * 1000)
         self._ceiling_ms = self._asked_ms = ceiling_ms
@@ -72,18 +72,18 @@ class BallotClock:
         room: how many below it are left to whoever asks, above all those, too: ballot_below() gives them.
         """
         physical = (self.now_ms() - EPOCH_MS) << COUNTER_BITS
-        self._last = max(physical, self._last + 1, (above >> SLOT_BITS) + 1) + room
-        return (self._last << SLOT_BITS) | self._slot
+        self._last = max(physical, self._last + 1, (above >> NODE_ID_BITS) + 1) + room
+        return (self._last << NODE_ID_BITS) | self._node_id
 
     def ticks(self, count: int) -> range:
         """So many new ballots, above every one that was given out or absorbed before; the lowest first."""
         last = self.tick(room=count - 1)
-        return range(ballot_below(last, count - 1), last + 1, 1 << SLOT_BITS)
+        return range(ballot_below(last, count - 1), last + 1, 1 << NODE_ID_BITS)
 
     @property
     def highest(self) -> int:
         """No ballot that was given out or absorbed is above this one."""
-        return (self._last << SLOT_BITS) | (SLOTS_MAX - 1)
+        return (self._last << NODE_ID_BITS) | (NODE_IDS_MAX - 1)
 
     def latest_ms(self) -> int:
         """The time that the next ballot will bear."""
@@ -95,7 +95,7 @@ class BallotClock:
         Unless it is no clock's: that one must not use up the numbers.
         """
         if ballot < self.credible_max:
-            self._last = max(self._last, ballot >> SLOT_BITS)
+            self._last = max(self._last, ballot >> NODE_ID_BITS)
 
     def horizon(self, ballot: int, allowed_offset_s: float) -> int:
         """No write that is under way now, beside the one of this ballot, has an origin above this one.

@@ -29,8 +29,8 @@ async def ask_all(
 ) -> Answers:
     """By slot, the answers that have come in time. stragglers_s: how much of it is left once they suffice."""
     coming: asyncio.Queue[tuple[int, PeerResult]] = asyncio.Queue()
-    for slot, request in requests.items():
-        transport.send(slot, request, lambda slot, answer: coming.put_nowait((slot, answer)))
+    for node_id, request in requests.items():
+        transport.send(node_id, request, lambda node_id, answer: coming.put_nowait((node_id, answer)))
     answers: Answers = {}
     now_s = asyncio.get_running_loop().time
     deadline_s = now_s() + timeout_s

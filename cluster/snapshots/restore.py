@@ -203,18 +203,18 @@ class Restoring:
         shares: dict[int, list[Accept]] = defaultdict(list)
         for entry, ballot in zip(entries, ballots, strict=False):
             accept = Accept(entry.key, entry.under(ballot).bearing(dict.fromkeys(entry.fences or (), fence)), NONE)
-            for slot in topology.replicas_of(entry.key):
-                shares[slot].append(accept)
+            for node_id in topology.replicas_of(entry.key):
+                shares[node_id].append(accept)
 
         def suffice(answers: Answers) -> bool:
             holders: dict[bytes, list[int]] = defaultdict(list)
-            for slot, answer in answers.items():
+            for node_id, answer in answers.items():
                 if isinstance(answer, AcceptedMany):
-                    for place in set(range(len(shares[slot]))).difference(answer.left):
-                        holders[shares[slot][place].key].append(slot)
+                    for place in set(range(len(shares[node_id]))).difference(answer.left):
+                        holders[shares[node_id][place].key].append(node_id)
             return all(topology.votes_of(one.key)(holders[one.key]) >= topology.majority for one in entries)
 
         alive = filter(context.transport.is_alive, shares)
-        requests = {slot: context.under(topology.epoch, AcceptMany(shares[slot])) for slot in alive}
+        requests = {node_id: context.under(topology.epoch, AcceptMany(shares[node_id])) for node_id in alive}
         if not suffice(await ask_all(context.transport, requests, suffice, STEP_S, STRAGGLERS_S)):
             raise TooFew("too few replicas have taken it; `kvstore status` shows who is away or has no room")

@@ -73,7 +73,7 @@ class Snapshots:
         last = min((page.last for page in pages.values() if page.last is not None), default=None)
         keys = sorted({key for page in pages.values() for key in page.records if last is None or key <= last})
         records = {key: record for key in keys if (record := _record_of(key, pages, topology)) is not None}
-        return CutPage(records, last), topology.names(sorted(topology.by_slot.keys() - pages))
+        return CutPage(records, last), topology.names(sorted(topology.by_node_id.keys() - pages))
 
     def drop(self, name: str, *, is_saved: bool) -> None:
         """Who does not hear of it drops his cut once nobody has read it for a while."""
@@ -83,55 +83,59 @@ class Snapshots:
         protocols = self._context.peer_health.protocols
         is_alive = self._context.transport.is_alive
         return {
-            one for one in self._topology().by_slot if protocols.get(one, 0) >= INSPECTING_PROTOCOL and is_alive(one)
+            one for one in self._topology().by_node_id if protocols.get(one, 0) >= INSPECTING_PROTOCOL and is_alive(one)
         }
 
-    def _tell(self, slots: Iterable[int], request: DropCut) -> None:
-        for slot in slots:
-            self._context.transport.send(slot, request, lambda *_: None)
+    def _tell(self, node_ids: Iterable[int], request: DropCut) -> None:
+        for node_id in node_ids:
+            self._context.transport.send(node_id, request, lambda *_: None)
 
-    async def _ask(self, topology: Topology, slots: Collection[int], request: SnapshotRequest) -> dict[int, Any]:
+    async def _ask(self, topology: Topology, node_ids: Collection[int], request: SnapshotRequest) -> dict[int, Any]:
         """The grants, which are a majority of each partition's replicas."""
 
         def grants(answers: Answers) -> Answers:
-            return {slot: answer for slot, answer in answers.items() if isinstance(answer, request.grant)}
+            return {node_id: answer for node_id, answer in answers.items() if isinstance(answer, request.grant)}
 
         def suffice(answers: Answers) -> bool:
             return _are_majorities(topology, grants(answers))
 
         times_s = (PAUSE_S_MAX * 0.75, PAUSED_STRAGGLERS_S) if isinstance(request, Pause) else (ANSWER_S, STRAGGLERS_S)
-        answers = await ask_all(self._context.transport, dict.fromkeys(slots, request), suffice, *times_s)
+        answers = await ask_all(self._context.transport, dict.fromkeys(node_ids, request), suffice, *times_s)
         if suffice(answers):
             return grants(answers)
-        missing = sorted(topology.by_slot.keys() - grants(answers))
-        reasons = "; ".join(f"{topology.by_slot[slot].name}: {self._why(slot, answers)}" for slot in missing)
-        may_have_it = [slot for slot in topology.by_slot if answers.get(slot) != GONE]
+        missing = sorted(topology.by_node_id.keys() - grants(answers))
+        reasons = "; ".join(
+            f"{topology.by_node_id[node_id].name}: {self._why(node_id, answers)}" for node_id in missing
+        )
+        may_have_it = [node_id for node_id in topology.by_node_id if answers.get(node_id) != GONE]
         raise TooFew(reasons) if _are_majorities(topology, may_have_it) else Gone(reasons)
 
-    def _why(self, slot: int, answers: Answers) -> str:
-        if isinstance(answer := answers.get(slot), Unhealthy):
+    def _why(self, node_id: int, answers: Answers) -> str:
+        if isinstance(answer := answers.get(node_id), Unhealthy):
             return answer.reason
-        is_older = self._context.peer_health.protocols.get(slot, INSPECTING_PROTOCOL) < INSPECTING_PROTOCOL
+        is_older = self._context.peer_health.protocols.get(node_id, INSPECTING_PROTOCOL) < INSPECTING_PROTOCOL
         return "it runs an older version" if is_older else "it does not answer"
 
 
 def _record_of(key: bytes, pages: dict[int, CutPage], topology: Topology) -> Record | None:
     """As a strong read decides: that of a majority, else the newest. A weak write counts wherever it is."""
-    held = {slot: pages[slot].records.get(key) for slot in topology.replicas_of(key) if slot in pages}
+    held = {node_id: pages[node_id].records.get(key) for node_id in topology.replicas_of(key) if node_id in pages}
     copies = list(held.values())
     if copies.count(copies[0]) == len(copies):
         return copies[0]
-    ballots = {slot: record.ballot if record else NONE for slot, record in held.items()}
+    ballots = {node_id: record.ballot if record else NONE for node_id, record in held.items()}
     shared = shared_ballot(ballots, topology.majority, topology.votes_of(key))
     records = list(filter(None, copies))
     chosen = newest([one for one in records if shared in (None, one.ballot)])
-    chosen = newest([one for one in records if one.weak and (not chosen or one.origin > chosen.value_origin)]) or chosen
+    chosen = (
+        newest([one for one in records if one.weak and (not chosen or one.version > chosen.value_version)]) or chosen
+    )
     for one in records:
         chosen = chosen and chosen.bearing(one.fences)
     return chosen
 
 
-def _are_majorities(topology: Topology, slots: Iterable[int]) -> bool:
-    heard = set(slots)
-    sets = zip(topology.replica_slots, topology.votes, strict=True)
+def _are_majorities(topology: Topology, node_ids: Iterable[int]) -> bool:
+    heard = set(node_ids)
+    sets = zip(topology.replica_ids, topology.votes, strict=True)
     return all(votes(heard.intersection(its)) >= topology.majority for its, votes in sets)

@@ -44,7 +44,7 @@ def critical_path(waits: Sequence[Wait], keys: Keys, from_s: float, to_s: float)
         unanswered = [wait for wait in own if wait.what == FORWARD and wait.ended_s > to_s]
         least_s = max(GIVEN_UP_S, MOST * (to_s - from_s))
         own = [wait for wait in unanswered if wait.within_s(from_s, to_s) > least_s] or own
-    others = [wait for wait in waits if wait.slot == HERE and not wait.is_for(keys)]
+    others = [wait for wait in waits if wait.node_id == HERE and not wait.is_for(keys)]
     path = set()
     ended = list(own)
     at_s = to_s

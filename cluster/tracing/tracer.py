@@ -33,12 +33,12 @@ class Tracer:
     """One node's. Its spans are in milliseconds of this node's monotonic clock."""
 
     def __init__(
-        self, context: ProtocolContext, recorder: Recorder, topology: Callable[[], Topology], own_slot: int
+        self, context: ProtocolContext, recorder: Recorder, topology: Callable[[], Topology], own_id: int
     ) -> None:
         self._context = context
         self._recorder = recorder
         self._topology = topology
-        self._own_slot = own_slot
+        self._own_id = own_id
         self._now_s = context.clock.monotonic_s
 
     def stalled(self, for_s: float) -> None:
@@ -67,7 +67,7 @@ class Tracer:
         waits = [
             wait
             for wait in self._recorder.between(from_s, to_s)
-            if wait.slot == HERE or (asked.as_primary and wait.what != FORWARD)
+            if wait.node_id == HERE or (asked.as_primary and wait.what != FORWARD)
         ]
         spans = await self._spans(
             waits, None if asked.key is None else frozenset([asked.key]), from_s, to_s, asked.budget_s
@@ -101,11 +101,11 @@ class Tracer:
         return tuple(await asyncio.gather(*map(span_of, shown)))
 
     async def _span(self, wait: Wait, keys: Keys, budget_s: float) -> Span:
-        part = None if wait.slot == HERE else await self._part_of_peer(wait, wait.only_key(keys), budget_s)
+        part = None if wait.node_id == HERE else await self._part_of_peer(wait, wait.only_key(keys), budget_s)
         start_ms = 1000 * wait.began_s
         end_ms = 1000 * min(wait.ended_s, self._now_s())
-        node = self._name(wait.slot)
-        if wait.slot == HERE:
+        node = self._name(wait.node_id)
+        if wait.node_id == HERE:
             what = wait.what if wait.ended_s < inf else f"{wait.what}: unfinished"
             return Span(what, node, Cause.STALL if wait.what == STALL else Cause.DISK, start_ms, end_ms)
         what = f"{wait.what} from {self._name(HERE)}"
@@ -123,16 +123,16 @@ class Tracer:
         replied_s = wait.replied_s
         asked_s = self._now_s()
         is_lost = wait.ended_s < inf and replied_s is None
-        is_older = self._context.peer_health.protocols.get(wait.slot, 0) < INSPECTING_PROTOCOL
-        if is_lost or is_older or not transport.is_alive(wait.slot):
+        is_older = self._context.peer_health.protocols.get(wait.node_id, 0) < INSPECTING_PROTOCOL
+        if is_lost or is_older or not transport.is_alive(wait.node_id):
             return None
         took_s = min(wait.ended_s, asked_s) - wait.began_s
         recount = Recount(self._name(HERE), wait.number, key, wait.what == FORWARD, replied_s, took_s, budget_s / 2)
-        answer = await ask(transport, wait.slot, recount, budget_s)
+        answer = await ask(transport, wait.node_id, recount, budget_s)
         if wait.replied_s != replied_s:  # the reply was on its way, so the peer was done sooner than it has now said
             return await self._part_of_peer(wait, key, budget_s - (self._now_s() - asked_s))
         return answer.span if isinstance(answer, Recounted) else None
 
-    def _name(self, slot: int) -> str:
-        member = self._topology().by_slot.get(self._own_slot if slot == HERE else slot)
+    def _name(self, node_id: int) -> str:
+        member = self._topology().by_node_id.get(self._own_id if node_id == HERE else node_id)
         return "a former member" if member is None else member.name

@@ -30,31 +30,31 @@ class IntentChecker:
         topology = self._parts.topology()
         questions: list[tuple[int, bytes, Record | None]] = []
         for key, outcome in locked.items():
-            slots = self._replicas_to_ask(key, outcome, topology)
-            if slots is None:
+            node_ids = self._replicas_to_ask(key, outcome, topology)
+            if node_ids is None:
                 return False
-            questions += [(slot, key, outcome.record) for slot in slots]
+            questions += [(node_id, key, outcome.record) for node_id in node_ids]
         if not questions:
             return True
         check = _Check(len(questions), deadline_s)
-        for slot, key, record in questions:
-            self._digest_reads.add(slot, key, record, check, topology.epoch)
+        for node_id, key, record in questions:
+            self._digest_reads.add(node_id, key, record, check, topology.epoch)
         return await check.result
 
     def _replicas_to_ask(self, key: bytes, outcome: Settled, topology: Topology) -> list[int] | None:
         """Return the peers that complete a majority, among those that acknowledged the intent; None if they cannot."""
-        own_slot = self._parts.slot
+        own_id = self._parts.node_id
         replicas = topology.replicas_of(key)
         votes = topology.votes_of(key)
-        own = self._parts.replica.vouched_for(key) if own_slot in replicas else None
+        own = self._parts.replica.vouched_for(key) if own_id in replicas else None
         is_here = own is not None and outcome.record is not None and own.ballot == outcome.record.ballot
-        counted = [own_slot] if is_here else []
+        counted = [own_id] if is_here else []
         peers: list[int] = []
-        for slot in replicas:
+        for node_id in replicas:
             if votes(counted + peers) >= topology.majority:
                 return peers
-            if slot != own_slot and topology.name_of(slot) in outcome.replicas:
-                peers.append(slot)
+            if node_id != own_id and topology.name_of(node_id) in outcome.replicas:
+                peers.append(node_id)
         return peers if votes(counted + peers) >= topology.majority else None
 
 

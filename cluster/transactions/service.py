@@ -126,10 +126,10 @@ class Transactions:
         """Those that don't speak it, as far as this node has heard: by default, who would show an intent as a value."""
         said = self._context.peer_health.protocols
         is_alive = self._context.transport.is_alive
-        members = self._parts.topology().by_slot
+        members = self._parts.topology().by_node_id
         if said.keys() >= members.keys() and min(said.values()) >= protocol:
             return []
-        return [slot for slot in members if (said[slot] < protocol if slot in said else is_alive(slot))]
+        return [node_id for node_id in members if (said[node_id] < protocol if node_id in said else is_alive(node_id))]
 
     async def _edit(self, key: bytes, edit: Edit, needed: int, deadline_s: float) -> TransactionOutcome:
         outcome = await self._submit(key, edit, needed, deadline_s)
@@ -187,7 +187,7 @@ class Transactions:
         if (unavailable := self._why_unavailable(request, register)) is not None:
             return unavailable
         number = context.random.getrandbits(63) & ~1 | (way is Way.WITH_PRECEDENCE)
-        attempt = Attempt(register, number, self._parts.slot, context.ballots.latest_ms())
+        attempt = Attempt(register, number, self._parts.node_id, context.ballots.latest_ms())
         propose = partial(self._propose, deadline_s=deadline_s, locked_by_s=_locked_by_s(terms), needed=request.needed)
         one = make(attempt, propose, partial(self._checker.are_in_place, deadline_s=deadline_s))
         majority = self._parts.topology().majority
@@ -242,9 +242,9 @@ class Transactions:
         topology = self._parts.topology()
         writable = self._context.peer_health.writable
         for key, needed in [(register, topology.majority), *((key, request.needed) for key, _ in request.edits)]:
-            alive = writable(slots := topology.replicas_of(key))
+            alive = writable(node_ids := topology.replicas_of(key))
             if (got := topology.votes_of(key)(alive)) < min(needed, topology.n):
-                if request.only_deletes and alive != writable(slots, needs_room=False):
+                if request.only_deletes and alive != writable(node_ids, needs_room=False):
                     return NoDiskSpace("the disks of its replicas are full, and take only plain deletions")
                 return Unavailable(needed, got, topology.names(alive))
         return None
@@ -301,7 +301,7 @@ class Transactions:
             if (not is_overdue and await self._is_running(attempt)) or line.holder != attempt:
                 line.looked_after(attempt, is_over=False)
                 return
-            line.turn_away(lambda lock: lock.attempt.slot == attempt.slot)  # each would hold the key in vain
+            line.turn_away(lambda lock: lock.attempt.node_id == attempt.node_id)  # each would hold the key in vain
             propose = partial(self._propose, deadline_s=self._now_s() + RESOLVE_S)
             is_resolved = await transaction.resolve(attempt, line.key, propose)
             self.resolved += is_resolved
@@ -311,9 +311,11 @@ class Transactions:
 
     async def _is_running(self, attempt: Attempt) -> bool:
         transport = self._context.transport
-        slot = attempt.slot
-        can_answer = self._context.peer_health.protocols.get(slot, 0) >= EDITING_PROTOCOL and transport.is_alive(slot)
-        return can_answer and await ask(transport, slot, AskRunning(attempt.number), ASK_S) == Running(True)
+        node_id = attempt.node_id
+        can_answer = self._context.peer_health.protocols.get(node_id, 0) >= EDITING_PROTOCOL and transport.is_alive(
+            node_id
+        )
+        return can_answer and await ask(transport, node_id, AskRunning(attempt.number), ASK_S) == Running(True)
 
     async def run(self) -> None:
         """Finishes, for ever, what was committed by coordinators that died then, at keys that nobody asks for."""

@@ -158,7 +158,7 @@ class Transaction:
         left = TOLD_BYTES_MAX
         for place, result in enumerate(ordered):
             if result.returned_value is not None and (left := left - len(result.returned_value.value or b"")) < 0:
-                return Failed(place, InvalidValue("too-large", result.returned_value.origin))
+                return Failed(place, InvalidValue("too-large", result.returned_value.version))
         return Applied(ordered)
 
     async def _decide(

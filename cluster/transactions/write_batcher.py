@@ -28,7 +28,7 @@ from kvstore.cluster.protocol.messages import Settled
 from kvstore.cluster.runtime.tasks import Tasks, settle
 from kvstore.cluster.transactions.outcomes import TransactionOutcome, TransactionRequest
 from kvstore.cluster.transactions.transaction import Check, Propose, Transaction
-from kvstore.storage.ballot import NONE, slot_of
+from kvstore.storage.ballot import NONE, node_id_of
 
 MEMBERS_MAX = 64
 VALUE_BYTES_MAX = 16 * 1024
@@ -68,10 +68,10 @@ class Group(Transaction):
         (intent,) = self.intents.values()
         assert intent is not None
         # Only the last version is ever stored. The others lie just below it, in slots that are given out last.
-        below = intent.version - slot_of(intent.version)
+        below = intent.version - node_id_of(intent.version)
         record = intent.before
         versions = [*range(below - len(self._members) + 1, below), intent.version]
-        if versions[0] <= record.origin:
+        if versions[0] <= record.version:
             return BUSY
         for (_, edit), version in zip(self._request.edits, versions, strict=True):
             ran = run([edit], record, version)

@@ -24,19 +24,25 @@ async def missed_since(asking: Asking, cursor: Cursor, prefix: bytes) -> dict[by
     topology = asking.parts.topology()
     if cursor.epoch != topology.epoch:
         return None
-    slots = asking.reachable(cursor.positions)
-    asked = (_notes(asking, slot, Follow((prefix,), *cursor.positions[slot], back=LOOK_BACK)) for slot in slots)
-    logs = {slot: notes for slot, notes in zip(slots, await asyncio.gather(*asked), strict=True) if notes is not None}
+    node_ids = asking.reachable(cursor.positions)
+    asked = (
+        _notes(asking, node_id, Follow((prefix,), *cursor.positions[node_id], back=LOOK_BACK)) for node_id in node_ids
+    )
+    logs = {
+        node_id: notes
+        for node_id, notes in zip(node_ids, await asyncio.gather(*asked), strict=True)
+        if notes is not None
+    }
     if not are_witnesses(topology, logs):
         return None
     voters: defaultdict[tuple[bytes, int], list[int]] = defaultdict(list)
     behind: list[Note] = []
-    for slot, notes in logs.items():
+    for node_id, notes in logs.items():
         for note in notes:
-            if note.position >= cursor.positions[slot][1]:
+            if note.position >= cursor.positions[node_id][1]:
                 behind.append(note)
             elif not is_intent(note.record):
-                voters[note.key, note.record.ballot].append(slot)
+                voters[note.key, note.record.ballot].append(node_id)
     missed: dict[bytes, list[Note]] = {}
     for note in sorted(behind, key=lambda note: note.record.ballot):
         if topology.votes_of(note.key)(voters[note.key, note.record.ballot]) < topology.majority:
@@ -45,9 +51,9 @@ async def missed_since(asking: Asking, cursor: Cursor, prefix: bytes) -> dict[by
     return missed if len(missed) <= KEYS_MAX else None
 
 
-async def _notes(asking: Asking, slot: int, follow: Follow) -> list[Note] | None:
+async def _notes(asking: Asking, node_id: int, follow: Follow) -> list[Note] | None:
     notes: list[Note] = []
-    while isinstance(page := await asking.ask(slot, follow), Notes) and page.is_unbroken:
+    while isinstance(page := await asking.ask(node_id, follow), Notes) and page.is_unbroken:
         notes += [replace(note, record=note.record.without_value(), is_whole=False) for note in page.notes]
         if page.complete:
             return notes

@@ -46,9 +46,9 @@ class ChangeLog:
     def entered(self) -> None:
         """There is a new topology. What is streamed here is no news, and what is written meanwhile others note, too."""
         topology = self._parts.topology()
-        slot = self._parts.slot
+        node_id = self._parts.node_id
         is_streaming = topology.move is not None and topology.move.phase is Phase.STREAMING
-        self._gaining = {one for one in topology.moving if is_streaming and slot not in topology.homes[one]}
+        self._gaining = {one for one in topology.moving if is_streaming and node_id not in topology.homes[one]}
 
     def add(self, key: bytes, before: Record | None, record: Record, ticket: int) -> None:
         """The record has taken the other's place, and is on disk with that commit."""
@@ -56,7 +56,7 @@ class ChangeLog:
             return
         value = record.value
         is_locked = record.content_type == INTENT_TYPE
-        rank = rank_of(record) if is_locked else 2 * record.origin + (value is None)
+        rank = rank_of(record) if is_locked else 2 * record.version + (value is None)
         size = len(value) if value else 0
         was = rank_of(before) if before is not None else self._rank_of_nothing(key) if rank % 2 else 1
         if rank == was and not is_locked and not is_intent(before):

@@ -59,7 +59,7 @@ class Cursor(NamedTuple):
     """By slot: a run of its process, and a position in the log of that."""
 
     def __str__(self) -> str:
-        logs = [f".{slot:x}-{boot:x}-{position:x}" for slot, (boot, position) in self.positions.items()]
+        logs = [f".{node_id:x}-{boot:x}-{position:x}" for node_id, (boot, position) in self.positions.items()]
         return f"{self.epoch:x}-{self.expired_ms:x}{''.join(logs)}"
 
     @classmethod
@@ -68,14 +68,14 @@ class Cursor(NamedTuple):
         if not _ID.fullmatch(text):
             return None
         (epoch, expired_ms), *logs = ([int(number, 16) for number in part.split("-")] for part in text.split("."))
-        return cls(epoch, expired_ms, {slot: (boot, position) for slot, boot, position in logs})
+        return cls(epoch, expired_ms, {node_id: (boot, position) for node_id, boot, position in logs})
 
 
 def rank_of(record: Record) -> int:
     """Of one that has come with its value."""
     if record.content_type == INTENT_TYPE:
-        return 2 * record.origin + locks_absent_key(record)
-    return 2 * record.origin + (record.value is None)
+        return 2 * record.version + locks_absent_key(record)
+    return 2 * record.version + (record.value is None)
 
 
 def kind_of(record: Record, notes: Sequence[Note]) -> Kind | None:
@@ -90,11 +90,11 @@ def kind_of(record: Record, notes: Sequence[Note]) -> Kind | None:
 
 def purged(notes: Sequence[Note]) -> Record:
     """What stands for the record of a key that has none: the tombstone that it had, if these notes tell of one."""
-    origin = max((note.rank // 2 for note in notes if note.rank % 2), default=0)
-    return Record(origin, origin, False, None)
+    version = max((note.rank // 2 for note in notes if note.rank % 2), default=0)
+    return Record(version, version, False, None)
 
 
-def are_witnesses(topology: Topology, slots: Collection[int]) -> bool:
+def are_witnesses(topology: Topology, node_ids: Collection[int]) -> bool:
     """Whether no record can be chosen without one of these members."""
     every_set = {one for sets in topology.sets for one in sets}
-    return all(sum(slot not in slots for slot in one) < majority(len(one)) for one in every_set)
+    return all(sum(node_id not in node_ids for node_id in one) < majority(len(one)) for one in every_set)

@@ -105,25 +105,28 @@ class Expiries:
     async def _ask_all(self, prefixes: Sequence[bytes]) -> bool:
         topology = self._asking.parts.topology()
         heard = set()
-        slots = self._asking.reachable(topology.by_slot)
-        asked = [self._tasks.spawn(self._ask(slot, prefixes, self._searched_ms), "ask what expires") for slot in slots]
+        node_ids = self._asking.reachable(topology.by_node_id)
+        asked = [
+            self._tasks.spawn(self._ask(node_id, prefixes, self._searched_ms), "ask what expires")
+            for node_id in node_ids
+        ]
         for answer in asyncio.as_completed(asked):
-            if (slot := await answer) is not None:
-                heard.add(slot)
+            if (node_id := await answer) is not None:
+                heard.add(node_id)
             if are_witnesses(topology, heard):
                 return True
         return False
 
-    async def _ask(self, slot: int, prefixes: Sequence[bytes], from_ms: int) -> int | None:
+    async def _ask(self, node_id: int, prefixes: Sequence[bytes], from_ms: int) -> int | None:
         """The slot, once it has told all."""
         until_ms = self._asking.now_ms() + 1000 * AHEAD_S
         for prefix in prefixes:
             after: bytes | None = b""
             while after is not None:
-                page = await self._asking.ask(slot, AskExpiring(prefix, after, from_ms, until_ms), PAGE_S)
+                page = await self._asking.ask(node_id, AskExpiring(prefix, after, from_ms, until_ms), PAGE_S)
                 if not isinstance(page, Expiring):
                     return None
                 for key, due_ms in page.moments:
                     self.expect(key, due_ms)
                 after = None if page.complete else page.moments[-1][0]
-        return slot
+        return node_id

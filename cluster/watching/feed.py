@@ -96,9 +96,9 @@ class Feed:
     def id(self) -> str:
         """Of all that was told so far."""
         positions = {}
-        for slot, log in self._following.unbroken().items():
-            oldest = next(iter(self._by_log[slot]), None)
-            positions[slot] = log.boot, log.position if oldest is None else min(log.position, oldest.position)
+        for node_id, log in self._following.unbroken().items():
+            oldest = next(iter(self._by_log[node_id]), None)
+            positions[node_id] = log.boot, log.position if oldest is None else min(log.position, oldest.position)
         return str(Cursor(self.epoch, self._expiries.done_ms, positions))
 
     async def run(self) -> None:
@@ -121,7 +121,7 @@ class Feed:
         now_s = self._asking.now_s()
         if self._joining or self.audience.by_prefix:
             self._needed_s = now_s
-        if self._asking.parts.slot not in self._asking.parts.topology().by_slot:
+        if self._asking.parts.node_id not in self._asking.parts.topology().by_node_id:
             return "this node is no member of its cluster any more"
         if now_s - BLIND_S > min(max(self._began_s, self._following.known_s), self._expiries.failing_since_s or now_s):
             return TOO_FEW
@@ -145,7 +145,7 @@ class Feed:
 
     # -- from notes to events ----------------------------------------------------------------------------------------
 
-    def _noted(self, slot: int, note: Note) -> None:
+    def _noted(self, node_id: int, note: Note) -> None:
         key = note.key
         record = note.record
         told = self._told.get(key)
@@ -154,7 +154,7 @@ class Feed:
         self._expiries.expect(key, record.expires_at_ms)
         ballots = self._open.setdefault(key, {})
         votes = ballots.setdefault(record.ballot, {})
-        self._by_log[slot].setdefault(votes.setdefault(slot, note), self._asking.now_s())
+        self._by_log[node_id].setdefault(votes.setdefault(node_id, note), self._asking.now_s())
         topology = self._asking.parts.topology()
         voters = [one for one in topology.replicas_of(key) if one in votes]
         if is_intent(record) or topology.votes_of(key)(voters) < topology.majority:
@@ -170,9 +170,9 @@ class Feed:
         """The record is chosen. That ends the notes up to its ballot, and those that were open before it was read."""
         ballots = self._open.get(key, {})
         ended = answered + [vote for ballot in ballots if ballot <= record.ballot for vote in ballots[ballot].items()]
-        for slot, note in ended:
-            if self._by_log[slot].pop(note, None) is not None:
-                del ballots[note.record.ballot][slot]
+        for node_id, note in ended:
+            if self._by_log[node_id].pop(note, None) is not None:
+                del ballots[note.record.ballot][node_id]
                 if not ballots[note.record.ballot]:
                     del ballots[note.record.ballot]
         if not ballots:

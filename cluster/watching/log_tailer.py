@@ -60,14 +60,14 @@ class Following:
 
     def unbroken(self) -> dict[int, Source]:
         """The logs that count, by slot."""
-        return {slot: source for slot, source in self._sources.items() if source.since_s <= self.known_s}
+        return {node_id: source for node_id, source in self._sources.items() if source.since_s <= self.known_s}
 
     async def caught_up(self) -> None:
         """Returns when all is here that was noted before the call."""
         wanted_s = self._hurry()
         while self.known_s < wanted_s:
             await self._advanced.wait()
-        others = [self._sources[slot] for slot in self._asking.reachable(self._sources)]
+        others = [self._sources[node_id] for node_id in self._asking.reachable(self._sources)]
         with suppress(TimeoutError):
             async with asyncio.timeout(STRAGGLER_S):
                 while any(one.until_s < wanted_s or one.since_s > self.known_s for one in others):
@@ -86,40 +86,40 @@ class Following:
         return self._wanted_s
 
     def _meet(self) -> None:
-        for slot in sorted(self._latest.by_slot.keys() - self._sources.keys()):
-            self._sources[slot] = Source()
-            self._tasks.spawn(self._follow(slot, self._sources[slot]), "follow a log")
+        for node_id in sorted(self._latest.by_node_id.keys() - self._sources.keys()):
+            self._sources[node_id] = Source()
+            self._tasks.spawn(self._follow(node_id, self._sources[node_id]), "follow a log")
 
-    async def _follow(self, slot: int, source: Source) -> None:
-        while slot in self._latest.by_slot or slot in self.topology.by_slot:
+    async def _follow(self, node_id: int, source: Source) -> None:
+        while node_id in self._latest.by_node_id or node_id in self.topology.by_node_id:
             asked_s = self._asking.now_s()
             prefixes = self.prefixes
-            if not self._asking.reachable([slot]):
+            if not self._asking.reachable([node_id]):
                 await asyncio.sleep(RETRY_S)
-            elif isinstance(answer := await self._ask(slot, source), Notes):
+            elif isinstance(answer := await self._ask(node_id, source), Notes):
                 if prefixes == self.prefixes:
-                    self._take(slot, source, answer, asked_s)
+                    self._take(node_id, source, answer, asked_s)
             elif answer is not None:
                 await asyncio.sleep(RETRY_S)
-        del self._sources[slot]
+        del self._sources[node_id]
 
-    async def _ask(self, slot: int, source: Source) -> PeerResult | None:
+    async def _ask(self, node_id: int, source: Source) -> PeerResult | None:
         parts = self._asking.parts
         waits = source.until_s >= self._wanted_s
         answer: asyncio.Future[PeerResult | None] = asyncio.get_running_loop().create_future()
         source.waiting = answer if waits else None
-        follow = Follow(self.prefixes, source.boot, source.position, parts.slot if waits else None)
-        parts.context.transport.send(slot, follow, lambda _, told: settle(answer, told))
+        follow = Follow(self.prefixes, source.boot, source.position, parts.node_id if waits else None)
+        parts.context.transport.send(node_id, follow, lambda _, told: settle(answer, told))
         timer = asyncio.get_running_loop().call_later(BLIND_S, settle, answer, None)
         try:
             return await answer
         finally:
             timer.cancel()
 
-    def _take(self, slot: int, source: Source, answer: Notes, asked_s: float) -> None:
+    def _take(self, node_id: int, source: Source, answer: Notes, asked_s: float) -> None:
         for note in answer.notes:
             source.position = note.position + 1
-            self._on_note(slot, note)
+            self._on_note(node_id, note)
         source.boot = answer.boot
         source.position = answer.position
         if not answer.is_unbroken:
@@ -136,20 +136,20 @@ class Following:
             self._meet()
         unbroken = self.unbroken()
         for until_s in sorted((source.until_s for source in unbroken.values()), reverse=True):
-            if self._are_enough(*(slot for slot, source in unbroken.items() if source.until_s >= until_s)):
+            if self._are_enough(*(node_id for node_id, source in unbroken.items() if source.until_s >= until_s)):
                 self.known_s = max(self.known_s, until_s)
                 break
         else:
-            if self._are_enough(*(slot for slot, source in self._sources.items() if source.since_s < inf)):
+            if self._are_enough(*(node_id for node_id, source in self._sources.items() if source.since_s < inf)):
                 self.known_s = self._asking.now_s()
                 self._on_gap()
         if self.topology is not latest and self.known_s >= self._entered_s:
             self.topology = latest
             self._enough = {}
 
-    def _are_enough(self, *slots: int) -> bool:
-        if slots not in self._enough:
+    def _are_enough(self, *node_ids: int) -> bool:
+        if node_ids not in self._enough:
             if len(self._enough) > REMEMBERED_MAX:
                 self._enough.clear()
-            self._enough[slots] = are_witnesses(self.topology, slots) and are_witnesses(self._latest, slots)
-        return self._enough[slots]
+            self._enough[node_ids] = are_witnesses(self.topology, node_ids) and are_witnesses(self._latest, node_ids)
+        return self._enough[node_ids]

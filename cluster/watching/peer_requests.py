@@ -37,15 +37,15 @@ class Asking:
         self.now_s = parts.context.clock.monotonic_s
         self.now_ms = parts.context.ballots.now_ms
 
-    def reachable(self, slots: Iterable[int]) -> list[int]:
+    def reachable(self, node_ids: Iterable[int]) -> list[int]:
         """Those of them that seem alive, and keep a log."""
         protocols = self.parts.context.peer_health.protocols
         is_alive = self.parts.context.transport.is_alive
-        return [slot for slot in slots if protocols.get(slot, 0) >= EDITING_PROTOCOL and is_alive(slot)]
+        return [node_id for node_id in node_ids if protocols.get(node_id, 0) >= EDITING_PROTOCOL and is_alive(node_id)]
 
-    async def ask(self, slot: int, request: Request, timeout_s: float = READ_S) -> PeerResult:
+    async def ask(self, node_id: int, request: Request, timeout_s: float = READ_S) -> PeerResult:
         """What that member answers."""
-        return await ask(self.parts.context.transport, slot, request, timeout_s)
+        return await ask(self.parts.context.transport, node_id, request, timeout_s)
 
     async def first_that_fit(self, keys: Sequence[bytes]) -> Sequence[bytes]:
         """Return the leading keys whose values may be held in memory together, one key at least."""

@@ -181,7 +181,7 @@ def never_granted(lock: LockState, base: Record | None, fence: Fence, done: str)
     if lock.may_have_granted(fence.number):
         return None
     if (seen := highest_seen(base, fence)) > fence.number:
-        version = base.origin if base is not None and base.value is not None else None
+        version = base.version if base is not None and base.value is not None else None
         return refusal_of(Conflict(version, 0, (), fence=seen), done)
     return refusal_of(BadFence(lock.fence), done)
 
@@ -200,7 +200,7 @@ def _result(
         case edits.Add(), Record(value=bytes(total)):
             return int(total)
         case _, Record(value=bytes(value)) as found:
-            version = version_text(found.origin)
+            version = version_text(found.version)
             left_s = expires_in_s(found, now_ms)
             return values.Value(key, value, version, found.content_type, left_s, receipt)
         case edits.Get() | edits.Set(tells_old=True), _:
@@ -208,7 +208,7 @@ def _result(
         case edits.Touch(), _:
             return True
     return values.Written(
-        key, version_text(edited.origin), str(Level.STRONG), receipt.acks or 1, receipt.n or 1, receipt
+        key, version_text(edited.version), str(Level.STRONG), receipt.acks or 1, receipt.n or 1, receipt
     )
 
 

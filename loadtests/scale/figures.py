@@ -117,12 +117,12 @@ def _plan(names: list[str], before: Sets, after: Sets) -> Plan:
 
 def _topology(names: list[str], before: Sets, after: Sets) -> Topology:
     """At its largest: while the last one joins, it has both placements."""
-    slots = {name: slot for slot, name in enumerate(names)}
-    members = tuple(Member(name, slot, "10.100.100.100", 7400) for name, slot in slots.items())
-    *electorate, joining = slots.values()
+    node_ids = {name: node_id for node_id, name in enumerate(names)}
+    members = tuple(Member(name, node_id, "10.100.100.100", 7400) for name, node_id in node_ids.items())
+    *electorate, joining = node_ids.values()
 
     def placement(sets: Sets) -> Placement:
-        return tuple(tuple(slots[name] for name in one) for one in sets)
+        return tuple(tuple(node_ids[name] for name in one) for one in sets)
 
     steps = (f"join {names[-1]}",)
     move = Move(EPOCH, steps, Phase.STREAMING, tuple(electorate), members, REPLICAS, placement(after), (joining,))

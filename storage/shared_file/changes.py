@@ -49,11 +49,11 @@ class Changes:
             return
         row = self._execute("SELECT version, value IS NOT NULL FROM entries WHERE key = ?", (key,)).fetchone()
         version, had_value = row or (1, False)
-        if record.value is None and had_value and record.origin == version:
+        if record.value is None and had_value and record.version == version:
             self._add(Change(key, "expire", version))
-        elif record.origin != version:
+        elif record.version != version:
             value = record.value if len(record.value or b"") <= VALUE_BYTES_MAX else None
-            self._add(Change(key, "delete" if record.value is None else "put", record.origin, value))
+            self._add(Change(key, "delete" if record.value is None else "put", record.version, value))
 
     def _add(self, change: Change) -> None:
         encoded = msgpack.encode(change)

@@ -48,7 +48,7 @@ def record_of(row: Row) -> Record:
     record = state.record
     if len(row) > SIZE + 1 or row[SIZE] is None:
         return record
-    return Record(record.ballot, record.origin, False, b"", record.content_type, record.expires_at_ms, record.fences)
+    return Record(record.ballot, record.version, False, b"", record.content_type, record.expires_at_ms, record.fences)
 
 
 def listed_of(row: Row) -> Listed:

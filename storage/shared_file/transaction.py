@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 from functools import cached_property
 from typing import TypeVar
 
-from kvstore.storage.ballot import BALLOT_MAX, COUNTER_BITS, EPOCH_MS, SLOT_BITS
+from kvstore.storage.ballot import BALLOT_MAX, COUNTER_BITS, EPOCH_MS, NODE_ID_BITS
 from kvstore.storage.record import Record
 from kvstore.storage.shared_file import schema
 from kvstore.storage.shared_file.changes import Changes
@@ -25,7 +25,7 @@ from kvstore.storage.shared_file.rows import (
 
 T = TypeVar("T")
 
-_MS_SHIFT = COUNTER_BITS + SLOT_BITS
+_MS_SHIFT = COUNTER_BITS + NODE_ID_BITS
 """A version is a ballot without a slot: milliseconds, and a counter below them."""
 
 

@@ -31,7 +31,7 @@ def header_checksum(
     key: bytes,
     promised: int,
     ballot: int,
-    origin: int,
+    version: int,
     weak: int,
     content_type: bytes,
     expires_at_ms: int,
@@ -43,7 +43,7 @@ def header_checksum(
     numbers = _HEADER.pack(
         promised,
         ballot,
-        origin,
+        version,
         weak,
         expires_at_ms,
         len(key),

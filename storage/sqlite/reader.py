@@ -163,7 +163,7 @@ class Reader:
             if isinstance(state, Damaged) or state.record is None:
                 reason = state.reason if isinstance(state, Damaged) else "it has no ballot"
                 raise StorageError(f"a record that was kept aside to be merged back is lost: {reason}")
-            kept[row[0], state.record.origin] = state.record
+            kept[row[0], state.record.version] = state.record
         return kept
 
     async def keys(self, after: bytes, limit: int) -> list[bytes]:

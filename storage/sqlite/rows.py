@@ -70,7 +70,7 @@ def record_row(key: bytes, state: ReplicaState) -> Row:
     kind = record.content_type.encode("utf-8", _ANY_TEXT)
     value = record.value
     fences = pack_fences(record.fences) if record.fences else None
-    header = (key, promised, record.ballot, record.origin, record.weak, kind, record.expires_at_ms, fences)
+    header = (key, promised, record.ballot, record.version, record.weak, kind, record.expires_at_ms, fences)
     of_value = value_checksum(value)
     checksum = header_checksum(*header, of_value, None if value is None else len(value))
     return (*header, of_value, checksum, value)
@@ -117,12 +117,12 @@ def state_of(row: Row) -> ReplicaState | Damaged:
     damage = damage_of(row)
     if damage is not None:
         return Damaged(f"the record of key {shown(row[0])} {damage}")
-    _, promised, ballot, origin, weak, content_type, expires_at_ms, fences, _, _, _, *rest = row
+    _, promised, ballot, version, weak, content_type, expires_at_ms, fences, _, _, _, *rest = row
     if ballot == 0:
         return ReplicaState(promised)
     record = Record(
         ballot,
-        origin,
+        version,
         bool(weak),
         rest[0] if rest else None,
         content_type.decode("utf-8", _ANY_TEXT),
@@ -138,8 +138,8 @@ def state_of(row: Row) -> ReplicaState | Damaged:
 
 def listed_row(row: Row) -> engine.Row:
     """A row of a listing by place. No checksum is verified: a number that is none any more stands as 0."""
-    key, promised, ballot, origin, is_null, expires_at_ms, fences, history = row
-    numbers = [number if isinstance(number, int) else 0 for number in (promised, ballot, origin, expires_at_ms)]
+    key, promised, ballot, version, is_null, expires_at_ms, fences, history = row
+    numbers = [number if isinstance(number, int) else 0 for number in (promised, ballot, version, expires_at_ms)]
     of_fences = digest_of_packed(fences) if isinstance(fences, bytes) else 0
     is_tombstone = bool(is_null) and numbers[1] != NONE
     of_requests = 0

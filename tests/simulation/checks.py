@@ -153,7 +153,7 @@ def _versions_are_values(world: World, key: str, operations: list[Operation]) ->
 def _nothing_acknowledged_is_lost(world: World, key: str, operations: list[Operation]) -> None:
     """An origin only grows along the history of a key: none that was acknowledged is above the last one."""
     final, floor = world.final(key)
-    last = max(final.origin if final is not None else 0, floor)
+    last = max(final.version if final is not None else 0, floor)
     for one in operations:
         if not is_write(one) or one.kind == "expiry" or one.outcome != "ok" or one.version <= last:
             continue

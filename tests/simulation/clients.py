@@ -64,7 +64,7 @@ def _result_of(outcome: Any) -> object:
     """Return what all attempts of a write must agree on, or None if this outcome is not final."""
     if isinstance(outcome, Ended):
         return (
-            tuple(result.origin for result in outcome.answer.results) if isinstance(outcome.answer, Applied) else "no"
+            tuple(result.version for result in outcome.answer.results) if isinstance(outcome.answer, Applied) else "no"
         )
     return outcome.version if isinstance(outcome, Written) else "no" if isinstance(outcome, Conflict) else None
 
@@ -263,7 +263,7 @@ class Client:
         if isinstance(outcome, Found):
             record = outcome.record
             value = text_of(record.value) if record is not None else None
-            operation.version = record.origin if record is not None else 0
+            operation.version = record.version if record is not None else 0
             self._end(operation, host, "ok", value)
             if level is Level.STRONG and record is not None:
                 self.known[key] = value, operation.version

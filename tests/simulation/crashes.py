@@ -109,13 +109,13 @@ class Crash:
         waiting = [Member(machine.name, -1, ADDRESS, FIRST_PORT + machine.host) for machine in machines]
         first = begun(self._world.topology, self._change.steps, waiting, ())
         pairs = [(set(old), set(new)) for old, new in zip(first.homes, first.move.placement, strict=True)]
-        slots = {
+        node_ids = {
             "driver": first.electorate[0],
-            "gainer": max(slot for old, new in pairs for slot in new - old),
-            "loser": max((slot for old, new in pairs for slot in old - new), default=None),
+            "gainer": max(node_id for old, new in pairs for node_id in new - old),
+            "loser": max((node_id for old, new in pairs for node_id in old - new), default=None),
         }
-        slots["stayer"] = max(first.by_slot.keys() - slots.values())
-        return machines[host_of(first.name_of(slots[party]))]
+        node_ids["stayer"] = max(first.by_node_id.keys() - node_ids.values())
+        return machines[host_of(first.name_of(node_ids[party]))]
 
     async def run(self) -> None:
         """Raises Violation."""

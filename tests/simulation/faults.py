@@ -173,9 +173,9 @@ _begin_clock = BallotClock.__init__
 
 
 def _begin_without_ceiling(
-    self: BallotClock, clock: Any, slot: int, ceiling_ms: int, reserve: Callable[..., None]
+    self: BallotClock, clock: Any, node_id: int, ceiling_ms: int, reserve: Callable[..., None]
 ) -> None:
-    _begin_clock(self, clock, slot, 0, reserve)
+    _begin_clock(self, clock, node_id, 0, reserve)
 
 
 def _all_is_durable(self: BallotClock) -> bool:
@@ -191,11 +191,11 @@ async def _find_nothing(self: KeyFilter, engine: Any) -> None:
     self.is_complete = True
 
 
-def _nothing_contradicts(self: Verification, slot: int, remembered: Any) -> None:
+def _nothing_contradicts(self: Verification, node_id: int, remembered: Any) -> None:
     return None
 
 
-async def _compare_nothing(self: Floors, slot: int, partition: int, floor: int) -> None:
+async def _compare_nothing(self: Floors, node_id: int, partition: int, floor: int) -> None:
     return None
 
 
@@ -206,7 +206,7 @@ def _never_doubtful(context: Any, record: Record | None) -> bool:
 def _settled_by_nobody(self: _Reading, end: Any) -> None:
     """As the code has it, but an expired value is merely not shown."""
     if isinstance(end, Agreed):
-        end = Agreed(self._coordinator.shown(end.record), end.slots)
+        end = Agreed(self._coordinator.shown(end.record), end.node_ids)
     _reading_ended(self, end)
 
 
@@ -222,8 +222,8 @@ def _always_may_be_sent(self: Hints, number: int) -> None:
 # -- forwarding --------------------------------------------------------------------------------------------------
 
 
-def _offer_again(self: Forwarding, slot: int, answer: PeerResult) -> None:
-    _answered(self, slot, NoReply(sent=False) if isinstance(answer, NoReply) else answer)
+def _offer_again(self: Forwarding, node_id: int, answer: PeerResult) -> None:
+    _answered(self, node_id, NoReply(sent=False) if isinstance(answer, NoReply) else answer)
 
 
 _answered = Forwarding._answered
@@ -257,8 +257,8 @@ def _sees_no_higher_fence(base: Record | None, fence: Any) -> int:
 # -- members -----------------------------------------------------------------------------------------------------
 
 
-def _old_set_alone(self: Joint, slots: Collection[int]) -> int:
-    return len(self.sets[0].intersection(slots))
+def _old_set_alone(self: Joint, node_ids: Collection[int]) -> int:
+    return len(self.sets[0].intersection(node_ids))
 
 
 async def _commit_unasked(self: TopologyRegister, topology: Topology, function: Any = lambda cell: cell) -> Cell:
@@ -277,7 +277,7 @@ def _is_not_over(self: Move) -> bool:
 def _turned_back_from_anywhere(topology: Topology) -> Topology:
     move = topology.move
     if move.phase is Phase.SWITCHED:
-        electorate = tuple(slot for slot in topology.by_slot if slot not in move.joining)
+        electorate = tuple(node_id for node_id in topology.by_node_id if node_id not in move.joining)
         before = structs.replace(move, placement=topology.homes, electorate=electorate)
         topology = structs.replace(topology, placement=move.placement, last_move=before)
     return turned_back(topology)
@@ -505,14 +505,16 @@ FAULTS = (
         "edit-supersedes-pending-weak-write",
         "a weak write whose client still waits is applied on top of the edits that did not see it",
         "a weak write that a majority acknowledged is lost",
-        lambda: [patch.object(Merge, "is_superseded_by", lambda merge, base: base.value_origin >= merge.record.origin)],
+        lambda: [
+            patch.object(Merge, "is_superseded_by", lambda merge, base: base.value_version >= merge.record.version)
+        ],
         _RACES,
     ),
     Fault(
         "weak-write-merged-twice",
         "a later write supersedes a weak write",
         "a weak write is applied again after it was replaced",
-        lambda: [patch.object(Merge, "is_superseded_by", lambda merge, base: base.origin == merge.record.origin)],
+        lambda: [patch.object(Merge, "is_superseded_by", lambda merge, base: base.version == merge.record.version)],
         replace(PARTED, weak_writes=4.0),
     ),
     Fault(

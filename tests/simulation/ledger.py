@@ -114,7 +114,7 @@ def _spans_of_deals(deals: Sequence[Deal]) -> Iterator[Span]:
         yield deal, TIME, deal.start, deal.end
         for (key, edit), result in zip(deal.edits, deal.answer.results, strict=True):
             if edit.writes or result.returned_value:
-                place = 2 * result.origin + (not edit.writes)
+                place = 2 * result.version + (not edit.writes)
                 yield deal, key, place, place
 
 

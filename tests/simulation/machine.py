@@ -99,7 +99,7 @@ class Process:
         self.transport = SimulatedTransport(machine.network, machine.host, machine.clock, random)
         self.transport.process = self
         run = f"{engine.incarnation}.{random.getrandbits(64):x}"
-        self.slot = -1
+        self.node_id = -1
         self.topology = machine.first
         self.identity = Identity(PROTOCOL_VERSION, self.topology.cluster_id, machine.name, run, "", "")
         self.calls: dict[int, asyncio.Future[Any]] = {}
@@ -112,7 +112,7 @@ class Process:
     @property
     def is_member(self) -> bool:
         """Whether it takes itself for one."""
-        return self.slot in self.topology.by_slot
+        return self.node_id in self.topology.by_node_id
 
     @property
     def is_outside(self) -> bool:
@@ -130,7 +130,7 @@ class Process:
             self._commit_failed(error)
             return
         if not standing.is_joining:
-            self.slot, self.topology = standing.slot, standing.topology()
+            self.node_id, self.topology = standing.node_id, standing.topology()
             await self._serve(place)
         await self.stop(await standing.admission)
 
@@ -138,7 +138,7 @@ class Process:
         options = self.machine.options
         commits = self._commits
         self.node = ClusterNode(
-            slot=self.slot,
+            node_id=self.node_id,
             topology=lambda: self.topology,
             engine=self.engine,
             commits=commits,
@@ -204,7 +204,7 @@ class Process:
 
     def _why_refuse(self, name: str) -> str | None:
         member = self.topology.by_name.get(name)
-        return None if member is None else self.node.why_refuse(member.slot)
+        return None if member is None else self.node.why_refuse(member.node_id)
 
     def _commit_failed(self, error: BaseException) -> None:
         # Not here: the process is killed from outside of it.

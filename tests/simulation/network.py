@@ -82,7 +82,7 @@ class Process(Protocol):
     """What the network needs of a running node."""
 
     host: int
-    slot: int
+    node_id: int
     topology: Topology
     home: Home
     life: Life
@@ -195,12 +195,12 @@ class Network:
 class Connection:
     """From a process to another one. Its ends are in two lives; nothing but frames passes between them."""
 
-    def __init__(self, network: Network, source: SimulatedTransport, target: Process, slot: int) -> None:
+    def __init__(self, network: Network, source: SimulatedTransport, target: Process, node_id: int) -> None:
         """slot: in which the source takes the target to be."""
         self._network = network
         self._source = source
         self._target = target
-        self._slot = slot
+        self._node_id = node_id
         self._out = network.links[source.host, target.host]
         self._back = network.links[target.host, source.host]
         self._numbers = 0
@@ -264,7 +264,7 @@ class Connection:
         for number in numbers:
             on_answer = self._in_flight.pop(number, None)
             if on_answer is not None:
-                safely(on_answer, self._slot, LOST_SENT)
+                safely(on_answer, self._node_id, LOST_SENT)
 
     def end(self) -> None:
         """It breaks."""
@@ -274,27 +274,27 @@ class Connection:
         waiting = self._in_flight
         self._in_flight = {}
         loop = self._network.loop
-        slot = self._slot
+        node_id = self._node_id
         for on_answer in waiting.values():
-            loop.call_soon(on_answer, slot, LOST_SENT)
-        self._source.ended(slot, self)
+            loop.call_soon(on_answer, node_id, LOST_SENT)
+        self._source.ended(node_id, self)
 
     def _replies_arrive(self, frame: bytes) -> None:
         if not self.is_up:
             return
         network = self._network
-        slot = self._slot
+        node_id = self._node_id
         network.trace.frame(network.loop.time(), self._target.host, self._source.host, frame)
         self.heard_s = network.loop.time()
-        self._source.heard(slot)
+        self._source.heard(node_id)
         replies = decode_replies(frame)
-        self._source.process.node.recollection.peers.told(slot, replies.boot, replies.commit_sequence)
+        self._source.process.node.recollection.peers.told(node_id, replies.boot, replies.commit_sequence)
         for number, reply in replies.items:
             if type(reply) is WrongEpoch:
                 self._source.process.home.hear_of(reply.topology)
             on_answer = self._in_flight.get(number) if has_more(reply) else self._in_flight.pop(number, None)
             if on_answer is not None:
-                safely(on_answer, slot, reply)
+                safely(on_answer, node_id, reply)
 
     # -- in the life of the target -----------------------------------------------------------------------------
 
@@ -347,7 +347,7 @@ class SimulatedTransport:
         self.host = host
         self.clock = clock
         self._random = random
-        self.slot = -1
+        self.node_id = -1
         self._peers: dict[int, int] = {}
         """The hosts that it dials, by slot."""
         self._connections: dict[int, Connection] = {}
@@ -359,80 +359,82 @@ class SimulatedTransport:
 
     def start(self) -> None:
         """Begins to dial and to look who is alive. In the life of the process."""
-        self.slot = self.process.slot
+        self.node_id = self.process.node_id
         self.meet(self.process.topology)
         self._look_around_for_ever()
 
     def meet(self, topology: Topology) -> None:
         """Dials the members of the topology that is about to be this node's, as PeerTransport does."""
-        members = topology.members if self.slot in topology.by_slot else ()
+        members = topology.members if self.node_id in topology.by_node_id else ()
         before = self._peers
-        self._peers = {one.slot: host_of(one.name) for one in members if one.slot != self.slot}
-        for slot, connection in list(self._connections.items()):
+        self._peers = {one.node_id: host_of(one.name) for one in members if one.node_id != self.node_id}
+        for node_id, connection in list(self._connections.items()):
             connection.flush()
-            if slot not in self._peers:
+            if node_id not in self._peers:
                 connection.end()
-        for slot in sorted(self._peers.keys() - before.keys()):
-            self._pause_s[slot] = RETRY_S_MIN
-            self._dial(slot)
+        for node_id in sorted(self._peers.keys() - before.keys()):
+            self._pause_s[node_id] = RETRY_S_MIN
+            self._dial(node_id)
 
     # -- Transport ---------------------------------------------------------------------------------------------
 
-    def is_alive(self, slot: int) -> bool:
-        return slot in self._alive
+    def is_alive(self, node_id: int) -> bool:
+        return node_id in self._alive
 
-    def send(self, slot: int, request: Request, on_answer: OnAnswer) -> None:
+    def send(self, node_id: int, request: Request, on_answer: OnAnswer) -> None:
         if not self.process.is_copy:
             self._network.asked(request)
-        if slot == self.slot:
-            self.process.node.on_request(request, 0, on_answer, slot)
-        elif (connection := self._connections.get(slot)) is not None:
+        if node_id == self.node_id:
+            self.process.node.on_request(request, 0, on_answer, node_id)
+        elif (connection := self._connections.get(node_id)) is not None:
             connection.send(request, on_answer)
         else:
-            self._network.loop.call_soon(on_answer, slot, LOST_UNSENT)
+            self._network.loop.call_soon(on_answer, node_id, LOST_UNSENT)
 
     # -- dialling ----------------------------------------------------------------------------------------------
 
-    def _dial(self, slot: int) -> None:
+    def _dial(self, node_id: int) -> None:
         network = self._network
-        if slot in self._connections or slot not in self._peers:
+        if node_id in self._connections or node_id not in self._peers:
             return
-        target = network.processes.get(self._peers[slot])
+        target = network.processes.get(self._peers[node_id])
         if target is not None and not target.life.is_paused and network.is_open(self.host, target.host):
             link = network.links[self.host, target.host]
-            network.loop.call_later(4 * network.delay_s(link), self._connected, slot, target)
+            network.loop.call_later(4 * network.delay_s(link), self._connected, node_id, target)
             return
-        self._dial_later(slot)
+        self._dial_later(node_id)
 
-    def _dial_later(self, slot: int) -> None:
-        pause_s = self._pause_s[slot]
-        self._pause_s[slot] = min(2 * pause_s, RETRY_S_MAX)
-        self._dials[slot] = self._network.loop.call_later(pause_s * (0.5 + self._random.random()), self._dial, slot)
+    def _dial_later(self, node_id: int) -> None:
+        pause_s = self._pause_s[node_id]
+        self._pause_s[node_id] = min(2 * pause_s, RETRY_S_MAX)
+        self._dials[node_id] = self._network.loop.call_later(
+            pause_s * (0.5 + self._random.random()), self._dial, node_id
+        )
 
     def _slot_at(self, host: int) -> int | None:
-        return next((slot for slot, there in self._peers.items() if there == host), None)
+        return next((node_id for node_id, there in self._peers.items() if there == host), None)
 
     def dial_now(self, host: int) -> None:
         """That peer has just connected."""
-        slot = self._slot_at(host)
-        if slot not in self._connections and slot in self._dials:
-            self._dials.pop(slot).cancel()
-            self._dial(slot)
+        node_id = self._slot_at(host)
+        if node_id not in self._connections and node_id in self._dials:
+            self._dials.pop(node_id).cancel()
+            self._dial(node_id)
 
-    def _connected(self, slot: int, target: Process) -> None:
+    def _connected(self, node_id: int, target: Process) -> None:
         network = self._network
-        if slot in self._connections or slot not in self._peers:
+        if node_id in self._connections or node_id not in self._peers:
             return
         is_open = target.life.is_alive and not target.life.is_paused and network.is_open(self.host, target.host)
         if not is_open or not target.life.context.run(target.transport.lets_in, self.process):
             if is_open:
                 self.process.home.learn(target.topology)
-            self._dial_later(slot)
+            self._dial_later(node_id)
             return
-        self._dials.pop(slot, None)
-        self._connections[slot] = Connection(network, self, target, slot)
-        self._pause_s[slot] = RETRY_S_MIN
-        self.heard(slot)
+        self._dials.pop(node_id, None)
+        self._connections[node_id] = Connection(network, self, target, node_id)
+        self._pause_s[node_id] = RETRY_S_MIN
+        self.heard(node_id)
         network.loop.call_soon(target.transport.dial_now, self.host, context=target.life.context)
 
     def lets_in(self, caller: Process) -> bool:
@@ -462,20 +464,20 @@ class SimulatedTransport:
         if connection is not None:
             connection.end()
 
-    def ended(self, slot: int, connection: Connection) -> None:
+    def ended(self, node_id: int, connection: Connection) -> None:
         """A connection broke."""
-        if self._connections.get(slot) is connection:
-            del self._connections[slot]
-            self._detector.gone(slot)
-            self._alive.discard(slot)
-            self._dial_later(slot)
+        if self._connections.get(node_id) is connection:
+            del self._connections[node_id]
+            self._detector.gone(node_id)
+            self._alive.discard(node_id)
+            self._dial_later(node_id)
 
     # -- who is alive ------------------------------------------------------------------------------------------
 
-    def heard(self, slot: int) -> None:
+    def heard(self, node_id: int) -> None:
         """A sign of life."""
-        self._detector.heard(slot, self.clock.monotonic_s())
-        if slot not in self._alive:
+        self._detector.heard(node_id, self.clock.monotonic_s())
+        if node_id not in self._alive:
             self._look_around()
 
     def _look_around_for_ever(self) -> None:
@@ -489,4 +491,4 @@ class SimulatedTransport:
     def _look_around(self) -> None:
         now_s = self.clock.monotonic_s()
         is_alive = self._detector.is_alive
-        self._alive = {slot for slot in self._connections if is_alive(slot, now_s)} | {self.slot}
+        self._alive = {node_id for node_id in self._connections if is_alive(node_id, now_s)} | {self.node_id}

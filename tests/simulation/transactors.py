@@ -143,9 +143,9 @@ class Transactor(Client):
         if edit.writes:
             operation.kind = "cas"
             operation.expected = old
-            self._written(operation, host, Written(result.origin, 0, ()), edit.condition)
+            self._written(operation, host, Written(result.version, 0, ()), edit.condition)
         else:
-            operation.version = result.origin
+            operation.version = result.version
             self._end(operation, host, "ok", old)
 
     async def read_at_least(self, process: str) -> None:
@@ -162,7 +162,7 @@ class Transactor(Client):
         if not isinstance(found, Found):
             self._end(operation, host, "fail", None, type(found).__name__)
             return
-        if found.record.origin < last.version if found.record else not self.options.hasty_floors:
+        if found.record.version < last.version if found.record else not self.options.hasty_floors:
             raise Violation(f"{process} asked n{host} for {last.key} at {last.version} at least, and got {found}")
         self._end(operation, host, "ok", found.record and text_of(found.record.value))
 

@@ -156,7 +156,7 @@ class Trouble:
                 continue
             assert peer.process is not None
             remembered = peer.process.node.recollection.peers
-            if commits_heard(remembered, process.slot) <= copy.commit_sequence:
+            if commits_heard(remembered, process.node_id) <= copy.commit_sequence:
                 return None
         if process.node.recollection.verification.standing.name != "WHOLE":
             return None
@@ -186,7 +186,7 @@ class Trouble:
         self._say(f"{absent.name} is killed, and {traveller.name} is copied", "killed before a travel in time")
         absent.kill("kill -9")
         await self._for(random.expovariate(1 / options.down_s))
-        known = commits_heard(PeerMemory(witness.folder.facts.get(PEERS)), topology.by_name[traveller.name].slot)
+        known = commits_heard(PeerMemory(witness.folder.facts.get(PEERS)), topology.by_name[traveller.name].node_id)
         has_forgotten = any(when_s >= began_s for when_s, _, _ in world.forgotten)
         is_as_before = not has_forgotten and world.topology is topology
         if known > copy.commit_sequence and is_as_before and traveller.process and witness.process:
@@ -308,7 +308,7 @@ class Trouble:
         world.has_forgotten_key(machine, key)
 
 
-def commits_heard(peers: PeerMemory, slot: int) -> int:
+def commits_heard(peers: PeerMemory, node_id: int) -> int:
     """How many of the member's last run are remembered; 0 where it was never heard."""
-    told = peers.tell(slot, boot=0)
+    told = peers.tell(node_id, boot=0)
     return 0 if told is None else told.commit_sequence

@@ -141,9 +141,9 @@ class World:
         """Those of that topology."""
         return [self.machines[host_of(name)] for name in self.topology.by_name]
 
-    def machine_in(self, slot: int) -> Machine:
+    def machine_in(self, node_id: int) -> Machine:
         """That of who is, or was, in the slot."""
-        return self.machines[host_of(self.topology.name_of(slot))]
+        return self.machines[host_of(self.topology.name_of(node_id))]
 
     # -- what trouble asks -------------------------------------------------------------------------------------
 
@@ -163,7 +163,7 @@ class World:
         process = machine.process
         if process is None or not process.is_serving or process.life.is_paused:
             return False
-        if process.slot not in self.topology.by_slot or process.node.register.is_forgotten:
+        if process.node_id not in self.topology.by_node_id or process.node.register.is_forgotten:
             return False
         fitness = process.node.fitness
         damaged = process.node.replica.states.damaged
@@ -224,8 +224,8 @@ class World:
         if record is None or record.value is None or key[0] == 0:
             return
         text = record.value.decode().rstrip()
-        if values.setdefault((key.decode(), record.origin), text) != text:
-            raise Violation(f"two values under the origin {record.origin} of {key!r}")
+        if values.setdefault((key.decode(), record.version), text) != text:
+            raise Violation(f"two values under the origin {record.version} of {key!r}")
 
     # -- the run -----------------------------------------------------------------------------------------------
 
@@ -319,7 +319,7 @@ class World:
             node = process.node
             if node.fitness.bars:
                 return f"{machine.name}: {node.fitness.reasons}"
-            if not all(map(node.roster.is_writable, process.topology.by_slot)):
+            if not all(map(node.roster.is_writable, process.topology.by_node_id)):
                 return f"{machine.name} has not heard that all members are fit"
             if len(node.merge_back) or len(node.hints):
                 return f"{machine.name} keeps {len(node.merge_back)} aside and {len(node.hints)} hints"
@@ -335,7 +335,7 @@ class World:
         topology = self.topology
         if topology.move is not None:
             return f"the change {topology.move.steps} is {topology.move.phase}"
-        given_up = {former.slot for former in topology.former if former.is_given_up}
+        given_up = {former.node_id for former in topology.former if former.is_given_up}
         for machine in self.machines:
             process = machine.process
             is_member = machine in self.members
@@ -343,42 +343,44 @@ class World:
                 return f"{machine.name} is in epoch {process.topology.epoch} of {topology.epoch}"
             if is_member and (process.node.register.is_open or process.node.register.is_forgotten):
                 return f"{machine.name} does not know whether there is a next epoch"
-            strays = [key for key in machine.folder.states if process.slot not in topology.replicas_of(key)]
-            if strays and process.slot not in given_up:
+            strays = [key for key in machine.folder.states if process.node_id not in topology.replicas_of(key)]
+            if strays and process.node_id not in given_up:
                 return f"{machine.name} has rows of partitions that it does not hold: {strays}"
         return ""
 
     def _what_differs(self) -> str:
         keys = sorted({key for machine in self.machines for key in machine.folder.states})
         for key in keys:
-            slots = self.topology.replicas_of(key)
-            held = {slot: self._held(slot, key) for slot in slots}
-            floor = max(self._floor(slot, key) for slot in slots)
+            node_ids = self.topology.replicas_of(key)
+            held = {node_id: self._held(node_id, key) for node_id in node_ids}
+            floor = max(self._floor(node_id, key) for node_id in node_ids)
             counted = {
-                slot: structs.replace(record, requests=None)  # Replicas may have inherited different requests.
-                for slot, record in held.items()
-                if not (record is None or (record.value is None and not record.fences and record.origin <= floor))
+                node_id: structs.replace(record, requests=None)  # Replicas may have inherited different requests.
+                for node_id, record in held.items()
+                if not (record is None or (record.value is None and not record.fences and record.version <= floor))
             }
-            if counted and (len(counted) < len(slots) or any(one != counted[slots[0]] for one in counted.values())):
+            if counted and (
+                len(counted) < len(node_ids) or any(one != counted[node_ids[0]] for one in counted.values())
+            ):
                 return f"the replicas of {key!r} differ: {held}, floor {floor}"
             if any(one.content_type == DECISION_TYPE and decision_of(one).is_needed for one in counted.values()):
                 return f"the decision {key!r} is not closed"
         return ""
 
-    def _held(self, slot: int, key: bytes) -> Record | None:
-        state = self.machine_in(slot).folder.states.get(key)
+    def _held(self, node_id: int, key: bytes) -> Record | None:
+        state = self.machine_in(node_id).folder.states.get(key)
         return state.record if state is not None else None
 
-    def _floor(self, slot: int, key: bytes) -> int:
-        process = self.machine_in(slot).process
+    def _floor(self, node_id: int, key: bytes) -> int:
+        process = self.machine_in(node_id).process
         if process is None or not process.is_serving:
             return NONE
         return process.node.marks.floors.get(partition_of(key, self.options.partitions), NONE)
 
     def final(self, key: str) -> tuple[Record | None, int]:
         """What all replicas hold in the end, and the highest floor."""
-        slots = self.topology.replicas_of(key.encode())
-        return self._held(slots[0], key.encode()), max(self._floor(slot, key.encode()) for slot in slots)
+        node_ids = self.topology.replicas_of(key.encode())
+        return self._held(node_ids[0], key.encode()), max(self._floor(node_id, key.encode()) for node_id in node_ids)
 
     async def _read_all(self) -> None:
         reader = Client(self, "last", 0)

@@ -141,16 +141,16 @@ class Network:
             kinds = (*kinds, AcceptMany)
         self.rules.append(Rule(fate, kinds, source, target, answer_after_s, then))
 
-    def cut_off(self, slot: int) -> None:
+    def cut_off(self, node_id: int) -> None:
         """The node is gone and everybody knows it."""
-        self.down.add(slot)
-        self.treat(Fate.UNSENT, source=slot)
-        self.treat(Fate.UNSENT, target=slot)
+        self.down.add(node_id)
+        self.treat(Fate.UNSENT, source=node_id)
+        self.treat(Fate.UNSENT, target=node_id)
 
-    def rejoin(self, slot: int) -> None:
+    def rejoin(self, node_id: int) -> None:
         """What was cut off is back."""
-        self.down.discard(slot)
-        unsent = [rule for rule in self.rules if rule.fate is Fate.UNSENT and slot in (rule.source, rule.target)]
+        self.down.discard(node_id)
+        unsent = [rule for rule in self.rules if rule.fate is Fate.UNSENT and node_id in (rule.source, rule.target)]
         self.rules = [rule for rule in self.rules if rule not in unsent]
 
     def heal(self) -> None:
@@ -164,40 +164,40 @@ class Network:
 class FakeTransport:
     """One node's end of the network."""
 
-    def __init__(self, network: Network, slot: int) -> None:
+    def __init__(self, network: Network, node_id: int) -> None:
         self._network = network
-        self._slot = slot
+        self._node_id = node_id
 
-    def is_alive(self, slot: int) -> bool:
-        return slot == self._slot or slot not in self._network.down
+    def is_alive(self, node_id: int) -> bool:
+        return node_id == self._node_id or node_id not in self._network.down
 
-    def send(self, slot: int, request: Request, on_answer: OnAnswer) -> None:
-        if slot == self._slot:
-            self._network.nodes[slot].on_request(request, 0, on_answer, slot)
+    def send(self, node_id: int, request: Request, on_answer: OnAnswer) -> None:
+        if node_id == self._node_id:
+            self._network.nodes[node_id].on_request(request, 0, on_answer, node_id)
         else:
-            self._send(slot, request, on_answer)
+            self._send(node_id, request, on_answer)
 
-    def _send(self, slot: int, request: Request, on_answer: OnAnswer) -> None:
-        node = self._network.nodes[slot]
+    def _send(self, node_id: int, request: Request, on_answer: OnAnswer) -> None:
+        node = self._network.nodes[node_id]
         loop = asyncio.get_running_loop()
-        rule = self._network.rule_for(self._slot, slot, request)
+        rule = self._network.rule_for(self._node_id, node_id, request)
         if rule.then is not None:
             rule.then()
         if rule.fate in (Fate.UNSENT, Fate.LOST):
-            loop.call_soon(on_answer, slot, NoReply(sent=rule.fate is Fate.LOST))
-        elif (reason := node.why_refuse(self._slot)) is not None and not is_harmless(request):
-            loop.call_soon(on_answer, slot, Unhealthy(reason))
+            loop.call_soon(on_answer, node_id, NoReply(sent=rule.fate is Fate.LOST))
+        elif (reason := node.why_refuse(self._node_id)) is not None and not is_harmless(request):
+            loop.call_soon(on_answer, node_id, Unhealthy(reason))
         elif rule.fate is not Fate.SILENT:
 
             def respond(_: int, reply: PeerReply) -> None:
                 if rule.fate is Fate.ANSWER_LOST:
-                    loop.call_later(rule.answer_after_s, on_answer, slot, NoReply(sent=True))
+                    loop.call_later(rule.answer_after_s, on_answer, node_id, NoReply(sent=True))
                 else:
                     loop.call_later(rule.answer_after_s, arrive, node.recollection.mark(), reply)
 
             def arrive(mark: tuple[int, int], reply: PeerReply) -> None:
-                self._network.nodes[self._slot].recollection.peers.told(slot, *mark)
-                on_answer(slot, reply)
+                self._network.nodes[self._node_id].recollection.peers.told(node_id, *mark)
+                on_answer(node_id, reply)
 
             loop.call_soon(node.on_request, request, 0, respond, 0)
 
@@ -224,7 +224,7 @@ class Cluster:
         self.anti_entropy_interval_s = NEVER_S
         """Of nodes that start from now on."""
 
-    async def add(self, slot: int, *, folder: MemoryFolder | None = None, wall_step_ms: int = 0) -> None:
+    async def add(self, node_id: int, *, folder: MemoryFolder | None = None, wall_step_ms: int = 0) -> None:
         disk = asyncio.Event()
         clock = VirtualClock()
         tasks = Tasks()
@@ -240,13 +240,13 @@ class Cluster:
         commits = GroupCommit(engine, _commit_failed)
         commits.start()
         node = Node(
-            slot=slot,
+            node_id=node_id,
             topology=lambda: self.topology,
             engine=engine,
             commits=commits,
-            transport=FakeTransport(self.network, slot),
+            transport=FakeTransport(self.network, node_id),
             clock=clock,
-            random=Random(slot + 100 * self.starts),
+            random=Random(node_id + 100 * self.starts),
             tasks=tasks,
             cache_bytes_max=1 << 24,
             clock_offset_max_s=5.0,
@@ -258,19 +258,19 @@ class Cluster:
         node.commits = commits
         node.tasks = tasks
         self.starts += 1
-        self.nodes[slot : slot + 1] = [node]
+        self.nodes[node_id : node_id + 1] = [node]
 
-    async def end(self, slot: int) -> MemoryFolder:
+    async def end(self, node_id: int) -> MemoryFolder:
         """The node is killed at rest, and everybody knows it; its folder, of which copy.deepcopy makes another."""
-        self.network.cut_off(slot)
-        await self._end(self.nodes[slot])
-        return self.nodes[slot].engine.folder
+        self.network.cut_off(node_id)
+        await self._end(self.nodes[node_id])
+        return self.nodes[node_id].engine.folder
 
-    async def begin(self, slot: int, folder: MemoryFolder | None = None) -> Node:
+    async def begin(self, node_id: int, folder: MemoryFolder | None = None) -> Node:
         """The node that has ended starts on this folder, a new one if none is given; nothing is waited for."""
-        await self.add(slot, folder=folder)
-        self.network.rejoin(slot)
-        node = self.nodes[slot]
+        await self.add(node_id, folder=folder)
+        self.network.rejoin(node_id)
+        node = self.nodes[node_id]
         await node.load()
         await node.start()
         return node
@@ -287,8 +287,8 @@ class Cluster:
         for node in self.nodes:
             await self._end(node)
         self.nodes.clear()
-        for slot, folder in enumerate(folders):
-            await self.add(slot, folder=folder)
+        for node_id, folder in enumerate(folders):
+            await self.add(node_id, folder=folder)
         await self.start()
 
     async def start(self) -> None:
@@ -297,17 +297,19 @@ class Cluster:
             await node.start()
         down = self.network.down
         await until(
-            lambda: not any(node.fitness.bars & HealthFlag.UNVERIFIED for node in self.nodes if node.slot not in down)
+            lambda: (
+                not any(node.fitness.bars & HealthFlag.UNVERIFIED for node in self.nodes if node.node_id not in down)
+            )
         )
         await asyncio.sleep(TURN_S)
 
-    def key_led_by(self, slot: int) -> bytes:
+    def key_led_by(self, node_id: int) -> bytes:
         """A key whose primary is that node while all are well."""
-        return next(key for key in MANY_KEYS if self.topology.replicas_of(key)[0] == slot)
+        return next(key for key in MANY_KEYS if self.topology.replicas_of(key)[0] == node_id)
 
-    def key_without(self, slot: int) -> bytes:
+    def key_without(self, node_id: int) -> bytes:
         """A key of which that node holds no replica."""
-        return next(key for key in MANY_KEYS if slot not in self.topology.replicas_of(key))
+        return next(key for key in MANY_KEYS if node_id not in self.topology.replicas_of(key))
 
     # -- what applications ask ---------------------------------------------------------------------------------
 
@@ -352,17 +354,17 @@ class Cluster:
 
     # -- behind the scenes -------------------------------------------------------------------------------------
 
-    async def ask(self, slot: int, request: ReplicaRequest) -> PeerReply:
+    async def ask(self, node_id: int, request: ReplicaRequest) -> PeerReply:
         """One message to one replica, as a peer would send it."""
         answered: asyncio.Future[PeerReply] = asyncio.get_running_loop().create_future()
-        self.nodes[slot].on_request(request, 0, lambda _, reply: answered.set_result(reply), 0)
+        self.nodes[node_id].on_request(request, 0, lambda _, reply: answered.set_result(reply), 0)
         return await answered
 
-    async def leave_unsettled(self, slot: int, key: bytes, value: bytes) -> Record:
+    async def leave_unsettled(self, node_id: int, key: bytes, value: bytes) -> Record:
         """Only this replica has a strong proposal: its proposer died after the first accept."""
-        ballot = self.nodes[slot].ballots.tick(max(self._promised(node, key) for node in self.nodes))
+        ballot = self.nodes[node_id].ballots.tick(max(self._promised(node, key) for node in self.nodes))
         record = Record(ballot, ballot, False, value)
-        await self.ask(slot, Accept(key, record, NONE))
+        await self.ask(node_id, Accept(key, record, NONE))
         return record
 
     def values_on_disk(self, key: bytes) -> list[bytes | None]:
@@ -390,13 +392,13 @@ async def form_cluster(
 
     wall_steps_ms: how far a node's wall clock is ahead, by slot.
     """
-    addresses = {f"n{slot}": ("127.0.0.1", 7100 + slot) for slot in range(count)}
+    addresses = {f"n{node_id}": ("127.0.0.1", 7100 + node_id) for node_id in range(count)}
     cluster = Cluster(form("test", addresses, {}, replicas, partitions))
     cluster.anti_entropy_interval_s = anti_entropy_interval_s
-    for slot in range(count):
-        await cluster.add(slot, folder=folders.get(slot), wall_step_ms=wall_steps_ms.get(slot, 0))
-    for slot in without:
-        cluster.network.cut_off(slot)
+    for node_id in range(count):
+        await cluster.add(node_id, folder=folders.get(node_id), wall_step_ms=wall_steps_ms.get(node_id, 0))
+    for node_id in without:
+        cluster.network.cut_off(node_id)
     await cluster.start()
     return cluster
 

@@ -391,7 +391,7 @@ def _row_of(key: bytes, state: ReplicaState) -> Row:
         key,
         state.promised,
         record.ballot,
-        record.origin,
+        record.version,
         is_tombstone,
         record.expires_at_ms,
         fences,

@@ -8,7 +8,7 @@ from pathlib import Path
 import msgspec
 
 from kvstore.cluster.membership.topology import Member, Topology, decode_topology
-from kvstore.cluster.rebalancing.epoch_metadata import SLOT, TOPOLOGY
+from kvstore.cluster.rebalancing.epoch_metadata import NODE_ID, TOPOLOGY
 from kvstore.cluster.recovery.quarantine import QUARANTINE
 from kvstore.cluster.recovery.startup_check import RECOVERY
 from kvstore.cluster.replica.hash_trees import LEAVES, HashTrees, digest
@@ -39,8 +39,10 @@ class Diagnosis:
         """The other members that hold partitions of this node, and how many."""
         if (topology := self.topology) is None or self.has_left:
             return {}
-        own = [slots for slots in topology.homes if self.name is None or self.name in topology.names(slots)]
-        shared = {one: sum(one.slot in slots for slots in own) for one in topology.members if one.name != self.name}
+        own = [node_ids for node_ids in topology.homes if self.name is None or self.name in topology.names(node_ids)]
+        shared = {
+            one: sum(one.node_id in node_ids for node_ids in own) for one in topology.members if one.name != self.name
+        }
         return {member: count for member, count in shared.items() if count}
 
     def holders(self, key: bytes) -> list[str]:
@@ -63,7 +65,7 @@ def diagnose(folder: Path, on_progress: OnProgress) -> Diagnosis:
         if topology and not is_recovering and all(one.part is Part.RESERVE for one in findings):
             findings += _lost_rows(inspection, topology.partitions, on_progress)
     name = facts.get(MEMBER, b"").decode() or None
-    has_left = topology is not None and SLOT in facts and int(facts[SLOT]) not in topology.by_slot
+    has_left = topology is not None and NODE_ID in facts and int(facts[NODE_ID]) not in topology.by_node_id
     return Diagnosis(folder, name, topology, has_left, is_recovering, inspection.rows, findings)
 
 

@@ -39,24 +39,28 @@ async def read_at_least(parts: NodeServices, coordinator: Coordinator, request: 
     outcome = await coordinator.read(request)
     restored_ms = None
     is_on_no_replica = False
-    while isinstance(outcome, Found) and (outcome.record is None or outcome.record.origin < version):
+    while isinstance(outcome, Found) and (outcome.record is None or outcome.record.version < version):
         topology = parts.topology()
         rounds = rounds + 1
         without_it = set()
-        for slot in parts.context.peer_health.readable(topology.replicas_of(key)):
+        for node_id in parts.context.peer_health.readable(topology.replicas_of(key)):
             within_s = min(ASK_S * rounds, deadline_s - now_s())
-            held = await ask(parts.context.transport, slot, Read(key, value=True), within_s)
+            held = await ask(parts.context.transport, node_id, Read(key, value=True), within_s)
             if not isinstance(held, Held):
                 continue
-            if held.record is None and outcome.record is None and await _floor(parts, slot, key, within_s) >= version:
+            if (
+                held.record is None
+                and outcome.record is None
+                and await _floor(parts, node_id, key, within_s) >= version
+            ):
                 return outcome  # deleted for good
-            if held.record is not None and held.record.origin >= version and request.level is not Level.STRONG:
-                names = tuple(sorted({*outcome.replicas, *topology.names([slot])}))
+            if held.record is not None and held.record.version >= version and request.level is not Level.STRONG:
+                names = tuple(sorted({*outcome.replicas, *topology.names([node_id])}))
                 return Found(coordinator.shown(key, held.record), len(names), names)
-            if held.record is None or held.record.origin < version:
-                without_it.add(slot)
+            if held.record is None or held.record.version < version:
+                without_it.add(node_id)
         # A member that is down may hold the write as a hint, even if it is no replica of the key.
-        are_all_up = all(map(parts.context.transport.is_alive, topology.by_slot))
+        are_all_up = all(map(parts.context.transport.is_alive, topology.by_node_id))
         is_on_no_replica |= are_all_up and without_it.issuperset(topology.replicas_of(key))
         if rounds >= LAG_ROUNDS and restored_ms is None:
             restored_ms = await _restored_ms(parts, coordinator, min(ASK_S, deadline_s - now_s()))
@@ -87,7 +91,7 @@ async def _restored_ms(parts: NodeServices, coordinator: Coordinator, within_s: 
     return Mark.decode(None if found.record is None else found.record.value).began_ms
 
 
-async def _floor(parts: NodeServices, slot: int, key: bytes, within_s: float) -> int:
+async def _floor(parts: NodeServices, node_id: int, key: bytes, within_s: float) -> int:
     """Of a key that the replica does not hold. A prepare without a ballot changes nothing, and its refusal tells."""
-    refusal = await ask(parts.context.transport, slot, Prepare(key, NONE), within_s)
-    return refusal.origin if isinstance(refusal, Refused) and refusal.ballot == NONE else NONE
+    refusal = await ask(parts.context.transport, node_id, Prepare(key, NONE), within_s)
+    return refusal.version if isinstance(refusal, Refused) and refusal.ballot == NONE else NONE

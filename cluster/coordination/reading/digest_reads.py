@@ -44,24 +44,24 @@ class DigestReads:
         self._context = context
         self._gathered: dict[int, _DigestRead] = {}
 
-    def add(self, slot: int, key: bytes, record: Record | None, reading: Reading, epoch: int) -> None:
+    def add(self, node_id: int, key: bytes, record: Record | None, reading: Reading, epoch: int) -> None:
         """Asks that replica at the end of this turn whether it holds this record, too."""
         if not self._gathered:
             asyncio.get_running_loop().call_soon(self._send)
-        digest_read = self._gathered.get(slot)
+        digest_read = self._gathered.get(node_id)
         if digest_read is None:
-            digest_read = self._gathered[slot] = _DigestRead(self._context, epoch)
+            digest_read = self._gathered[node_id] = _DigestRead(self._context, epoch)
         digest_read.keys.append(key)
         digest_read.readings.append((reading, record))
         if len(digest_read.keys) >= KEYS_MAX:
-            del self._gathered[slot]
-            safely(digest_read.ask, slot)
+            del self._gathered[node_id]
+            safely(digest_read.ask, node_id)
 
     def _send(self) -> None:
         gathered = self._gathered
         self._gathered = {}
-        for slot, digest_read in gathered.items():
-            safely(digest_read.ask, slot)
+        for node_id, digest_read in gathered.items():
+            safely(digest_read.ask, node_id)
 
 
 class _DigestRead(HasDeadline):
@@ -75,15 +75,15 @@ class _DigestRead(HasDeadline):
         self.keys: list[bytes] = []
         self.readings: list[tuple[Reading, Record | None]] = []
 
-    def ask(self, slot: int) -> None:
+    def ask(self, node_id: int) -> None:
         """Sends it."""
         context = self._context
         first_deadline_s = min(reading.deadline_s for reading, _ in self.readings)
         self.slow_after_s = min(context.clock.monotonic_s() + SLOW_REPLICA_S, first_deadline_s)
         context.sweeper.add(self)
-        context.transport.send(slot, context.under(self.epoch, DigestRead(self.keys)), self._answered)
+        context.transport.send(node_id, context.under(self.epoch, DigestRead(self.keys)), self._answered)
 
-    def _answered(self, slot: int, answer: PeerResult) -> None:
+    def _answered(self, node_id: int, answer: PeerResult) -> None:
         if self._is_over:
             return
         if type(answer) is not Digests or len(answer.ballots) != len(self.readings):
@@ -91,7 +91,7 @@ class _DigestRead(HasDeadline):
             return
         for (reading, record), ballot in zip(self._end(), answer.ballots, strict=True):
             if ballot == (NONE if record is None else record.ballot):
-                safely(reading.agreed, record, slot)
+                safely(reading.agreed, record, node_id)
             else:
                 safely(reading.start)
 

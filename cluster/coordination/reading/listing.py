@@ -56,11 +56,11 @@ Pages = dict[int, Scanned]
 class Listing:
     """Answers list requests."""
 
-    def __init__(self, context: ProtocolContext, read: Read, topology: Callable[[], Topology], own_slot: int) -> None:
+    def __init__(self, context: ProtocolContext, read: Read, topology: Callable[[], Topology], own_id: int) -> None:
         self._context = context
         self._read = read
         self._topology = topology
-        self._own_slot = own_slot
+        self._own_id = own_id
 
     async def page(self, request: ListRequest) -> ListOutcome:
         """One page of live keys, or why there is none."""
@@ -76,7 +76,7 @@ class Listing:
         targets = self._targets(topology, request)
         if isinstance(targets, Unavailable):
             return targets
-        is_alone = targets == (self._own_slot,)
+        is_alone = targets == (self._own_id,)
         entries: list[ScanEntry] = []
         after = _start_of(request)
         heard = targets
@@ -111,14 +111,14 @@ class Listing:
     def _targets(self, topology: Topology, request: ListRequest) -> tuple[int, ...] | Unavailable:
         """Whom to ask: this node alone where it may, holds everything and one answer is enough, else all that live."""
         roster = self._context.peer_health
-        suffices = request.level is not Level.STRONG and request.needed == 1 and roster.is_readable(self._own_slot)
-        if suffices and _partition_short_of(topology, (self._own_slot,), 1) is None:
-            return (self._own_slot,)
+        suffices = request.level is not Level.STRONG and request.needed == 1 and roster.is_readable(self._own_id)
+        if suffices and _partition_short_of(topology, (self._own_id,), 1) is None:
+            return (self._own_id,)
         return self._all_alive(topology, request)
 
     def _all_alive(self, topology: Topology, request: ListRequest) -> tuple[int, ...] | Unavailable:
         roster = self._context.peer_health
-        alive = tuple(m.slot for m in topology.members if roster.is_readable(m.slot))
+        alive = tuple(m.node_id for m in topology.members if roster.is_readable(m.node_id))
         short = _partition_short_of(topology, alive, request.needed)
         return alive if short is None else Unavailable(request.needed, short, topology.names(alive))
 
@@ -135,12 +135,12 @@ class Listing:
         scan = self._context.under(topology.epoch, Scan(request.prefix, after, limit + SCAN_SLACK, request.values))
         loop = asyncio.get_running_loop()
         waiting: set[asyncio.Future[tuple[int, PeerResult]]] = set()
-        for slot in targets:
+        for node_id in targets:
             future: asyncio.Future[tuple[int, PeerResult]] = loop.create_future()
             waiting.add(future)
-            self._context.transport.send(slot, scan, _answering(future))
+            self._context.transport.send(node_id, scan, _answering(future))
         answers = await self._collect(topology, request.needed, waiting, deadline_s)
-        return {slot: answer for slot, answer in sorted(answers.items()) if isinstance(answer, Scanned)}
+        return {node_id: answer for node_id, answer in sorted(answers.items()) if isinstance(answer, Scanned)}
 
     async def _collect(
         self, topology: Topology, needed: int, waiting: set[asyncio.Future[tuple[int, PeerResult]]], deadline_s: float
@@ -149,7 +149,7 @@ class Listing:
         answers: dict[int, PeerResult] = {}
         now_s = began_s = self._context.clock.monotonic_s()
         while waiting and now_s < deadline_s:
-            scanned = tuple(slot for slot, answer in answers.items() if isinstance(answer, Scanned))
+            scanned = tuple(node_id for node_id, answer in answers.items() if isinstance(answer, Scanned))
             if now_s - began_s >= SLOW_REPLICA_S and _partition_short_of(topology, scanned, needed) is None:
                 break
             wait_s = min(SLOW_REPLICA_S, deadline_s - now_s)
@@ -162,18 +162,20 @@ class Listing:
         self, topology: Topology, request: ListRequest, pages: Pages, keys: list[bytes], deadline_s: float
     ) -> list[ScanEntry] | TimedOut | Unavailable | Overloaded:
         """The live entry of each key, in order."""
-        held = {slot: {entry.key: entry for entry in page.entries} for slot, page in pages.items()}
+        held = {node_id: {entry.key: entry for entry in page.entries} for node_id, page in pages.items()}
         chosen: dict[bytes, ScanEntry | None] = {}
         doubtful: list[bytes] = []
         for key in keys:
-            ballots = {slot: _ballot(held[slot].get(key)) for slot in topology.replicas_of(key) if slot in held}
+            ballots = {
+                node_id: _ballot(held[node_id].get(key)) for node_id in topology.replicas_of(key) if node_id in held
+            }
             ballot: int | None = max(ballots.values(), default=NONE)
             if request.level is Level.STRONG:
                 ballot = shared_ballot(ballots, topology.majority, topology.votes_of(key))
                 if ballot is None:
                     doubtful.append(key)
                     continue
-            entry = next((held[slot].get(key) for slot in ballots if ballots[slot] == ballot), None)
+            entry = next((held[node_id].get(key) for node_id in ballots if ballots[node_id] == ballot), None)
             if request.level is not Level.STRONG and not (entry and is_intent(entry.record)):
                 chosen[key] = None if entry is not None and is_expired(self._context, entry.record) else entry
             elif entry is not None and is_doubtful(self._context, entry.record):
@@ -202,18 +204,18 @@ def _start_of(request: ListRequest) -> bytes | None:
 
 
 def _answering(future: asyncio.Future[tuple[int, PeerResult]]) -> Callable[[int, PeerResult], None]:
-    def on_answer(slot: int, answer: PeerResult) -> None:
+    def on_answer(node_id: int, answer: PeerResult) -> None:
         if not future.done():
-            future.set_result((slot, answer))
+            future.set_result((node_id, answer))
 
     return on_answer
 
 
 def _partition_short_of(topology: Topology, heard: tuple[int, ...], needed: int) -> int | None:
     """The smallest number of replicas heard of any partition, if that is below `needed`; else None."""
-    slots = set(heard)
+    node_ids = set(heard)
     fewest = min(
-        votes(slots.intersection(its)) for its, votes in zip(topology.replica_slots, topology.votes, strict=True)
+        votes(node_ids.intersection(its)) for its, votes in zip(topology.replica_ids, topology.votes, strict=True)
     )
     return fewest if fewest < needed else None
 

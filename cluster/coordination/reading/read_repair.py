@@ -33,26 +33,26 @@ class Repair:
     def begin(self, returned: Record | None, held: Mapping[int, Record | None]) -> None:
         """returned: what the read gave, with its value. held: what each replica was seen with, perhaps without."""
         ballot = _ballot(returned)
-        ahead = [slot for slot, record in held.items() if _ballot(record) > ballot]
+        ahead = [node_id for node_id, record in held.items() if _ballot(record) > ballot]
         if ahead:
             self._context.transport.send(ahead[0], Read(self._key, value=True), self._fetched)
         elif returned is not None:
-            self._spread(returned, tuple(slot for slot, record in held.items() if _ballot(record) < ballot))
+            self._spread(returned, tuple(node_id for node_id, record in held.items() if _ballot(record) < ballot))
 
-    def _fetched(self, slot: int, answer: PeerResult) -> None:
+    def _fetched(self, node_id: int, answer: PeerResult) -> None:
         """The newer record, in full: it goes to all the others."""
         if type(answer) is Held and answer.record is not None:
-            others = tuple(other for other in self._topology.replicas_of(self._key) if other != slot)
+            others = tuple(other for other in self._topology.replicas_of(self._key) if other != node_id)
             self._spread(answer.record, others)
 
-    def _spread(self, record: Record, slots: tuple[int, ...]) -> None:
+    def _spread(self, record: Record, node_ids: tuple[int, ...]) -> None:
         self._record = record
         # Like a weak write it steps back where a strong proposer is at work, whose write it would else make unknown.
         accept = Accept(self._key, record, NONE, yielding=record.weak)
-        for slot in slots:
-            self._context.transport.send(slot, self._context.under(self._topology.epoch, accept), self._spread_to)
+        for node_id in node_ids:
+            self._context.transport.send(node_id, self._context.under(self._topology.epoch, accept), self._spread_to)
 
-    def _spread_to(self, slot: int, answer: PeerResult) -> None:
+    def _spread_to(self, node_id: int, answer: PeerResult) -> None:
         """A refusal by a promise is cleared by a round of the primary, once."""
         record = self._record
         assert record is not None, "nothing is spread before it is known"

@@ -41,7 +41,7 @@ class Copy(NamedTuple):
     @property
     def version(self) -> int | None:
         """Of the value that a reader would get there; None where he would get none."""
-        return self.entry.record.origin if self.entry is not None and self.state == "value" else None
+        return self.entry.record.version if self.entry is not None and self.state == "value" else None
 
 
 class Compared(NamedTuple):
@@ -100,10 +100,10 @@ class Copies:
         partition = partition_of(key, topology.partitions)
         answers = await self._ask(topology.homes[partition], Read(key, value=True), timeout_s)
         copies = []
-        for slot, answer in answers.items():
+        for node_id, answer in answers.items():
             record = visible(answer.record) if isinstance(answer, Held) else None
-            entry = ScanEntry.of(key, record, values=True) if record is not None and record.origin else None
-            copies.append(_copy(topology.name_of(slot), answer, entry, now_ms))
+            entry = ScanEntry.of(key, record, values=True) if record is not None and record.version else None
+            copies.append(_copy(topology.name_of(node_id), answer, entry, now_ms))
         return compare(key, partition, copies)
 
     async def page(self, prefix: bytes, after: bytes, limit: int, timeout_s: float) -> ComparedPage:
@@ -120,28 +120,33 @@ class Copies:
     async def _look_at_page(self, scan: Scan, timeout_s: float) -> ComparedPage:
         topology = self._topology()
         now_ms = self._context.clock.wall_ms()
-        answers = await self._ask(topology.by_slot, scan, timeout_s)
-        pages = {slot: answer for slot, answer in answers.items() if isinstance(answer, Scanned)}
-        entries = {(slot, entry.key): entry for slot, page in pages.items() for entry in page.entries}
+        answers = await self._ask(topology.by_node_id, scan, timeout_s)
+        pages = {node_id: answer for node_id, answer in answers.items() if isinstance(answer, Scanned)}
+        entries = {(node_id, entry.key): entry for node_id, page in pages.items() for entry in page.entries}
 
         def compared(key: bytes) -> Compared:
             partition = partition_of(key, topology.partitions)
-            slots = topology.homes[partition]
-            copies = [_copy(topology.name_of(slot), answers[slot], entries.get((slot, key)), now_ms) for slot in slots]
+            node_ids = topology.homes[partition]
+            copies = [
+                _copy(topology.name_of(node_id), answers[node_id], entries.get((node_id, key)), now_ms)
+                for node_id in node_ids
+            ]
             return compare(key, partition, copies)
 
         keys, end = keys_of(pages)
         if len(keys) > scan.limit:
             keys, end = keys[: scan.limit], keys[scan.limit - 1]
-        unheard = topology.names(slot for slot in answers if slot not in pages)
+        unheard = topology.names(node_id for node_id in answers if node_id not in pages)
         return ComparedPage([*map(compared, keys)], end, unheard)
 
-    async def _ask(self, slots: Iterable[int], request: Read | Scan, timeout_s: float) -> dict[int, PeerResult | None]:
+    async def _ask(
+        self, node_ids: Iterable[int], request: Read | Scan, timeout_s: float
+    ) -> dict[int, PeerResult | None]:
         """None of those that seem to be away."""
         transport = self._context.transport
-        unasked = dict.fromkeys(slots)
+        unasked = dict.fromkeys(node_ids)
         alive = list(filter(transport.is_alive, unasked))
-        answers = await asyncio.gather(*(ask(transport, slot, request, timeout_s) for slot in alive))
+        answers = await asyncio.gather(*(ask(transport, node_id, request, timeout_s) for node_id in alive))
         return unasked | dict(zip(alive, answers, strict=True))
 
 

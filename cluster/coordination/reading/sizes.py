@@ -40,7 +40,7 @@ class ValueSizes:
         parts = self._parts
         if not self._cache.ever_held.is_new(key) or parts.health.bars:
             return None
-        return 0 if parts.slot in parts.topology().replicas_of(key) else None
+        return 0 if parts.node_id in parts.topology().replicas_of(key) else None
 
     async def look_up(self, keys: Collection[bytes], timeout_s: float, *, quorum: bool = False) -> Entries:
         """Ask one replica of each key, this node if possible. Other replicas are asked if it is slow.
@@ -54,12 +54,12 @@ class ValueSizes:
         spare: defaultdict[int, list[bytes]] = defaultdict(list)
         count = topology.majority if quorum else 1
         for key in keys:
-            slots = sorted(
-                parts.context.peer_health.readable(topology.replicas_of(key)), key=lambda one: one != parts.slot
+            node_ids = sorted(
+                parts.context.peer_health.readable(topology.replicas_of(key)), key=lambda one: one != parts.node_id
             )
-            for rank, slot in enumerate(slots):
-                (first if rank < count else spare)[slot].append(key)
-        asked = {self._queue(slot, some, timeout_s): some for slot, some in first.items()}
+            for rank, node_id in enumerate(node_ids):
+                (first if rank < count else spare)[node_id].append(key)
+        asked = {self._queue(node_id, some, timeout_s): some for node_id, some in first.items()}
         missing = Counter(key for some in first.values() for key in some)
         now_s = asyncio.get_running_loop().time
         deadline_s = now_s() + timeout_s
@@ -68,7 +68,7 @@ class ValueSizes:
             patience_s = min(SLOW_REPLICA_S, left_s) if spare else left_s
             done, _ = await asyncio.wait(asked, timeout=patience_s, return_when=asyncio.FIRST_COMPLETED)
             if not done:
-                asked |= {self._queue(slot, some, timeout_s): some for slot, some in spare.items()}
+                asked |= {self._queue(node_id, some, timeout_s): some for node_id, some in spare.items()}
                 spare.clear()
             for lookup in done:
                 found = lookup.result()
@@ -78,30 +78,30 @@ class ValueSizes:
                         newest[key] = found[key]
         return newest
 
-    def _queue(self, slot: int, keys: Sequence[bytes], timeout_s: float) -> asyncio.Future[Entries]:
+    def _queue(self, node_id: int, keys: Sequence[bytes], timeout_s: float) -> asyncio.Future[Entries]:
         """Lookups that begin in the same turn of the event loop share their messages and disk queries."""
-        if slot not in self._queued:
-            self._queued[slot] = []
-            self._parts.tasks.spawn(self._send(slot, timeout_s), "look up the sizes of values")
+        if node_id not in self._queued:
+            self._queued[node_id] = []
+            self._parts.tasks.spawn(self._send(node_id, timeout_s), "look up the sizes of values")
         found: asyncio.Future[Entries] = asyncio.get_running_loop().create_future()
-        self._queued[slot].append((keys, found))
+        self._queued[node_id].append((keys, found))
         return found
 
-    async def _send(self, slot: int, timeout_s: float) -> None:
-        lookups = self._queued.pop(slot)
+    async def _send(self, node_id: int, timeout_s: float) -> None:
+        lookups = self._queued.pop(node_id)
         keys = list(dict.fromkeys(key for some, _ in lookups for key in some))
         found: Entries = {}
         try:
             for start in range(0, len(keys), KEYS_MAX):
-                found |= {one.key: one for one in await self._ask(slot, keys[start : start + KEYS_MAX], timeout_s)}
+                found |= {one.key: one for one in await self._ask(node_id, keys[start : start + KEYS_MAX], timeout_s)}
         finally:
             for _, lookup in lookups:
                 settle(lookup, found)
 
-    async def _ask(self, slot: int, keys: list[bytes], timeout_s: float) -> Sequence[ScanEntry]:
-        if slot == self._parts.slot:
+    async def _ask(self, node_id: int, keys: list[bytes], timeout_s: float) -> Sequence[ScanEntry]:
+        if node_id == self._parts.node_id:
             return await self._own_entries(keys)
-        reply = await ask(self._parts.context.transport, slot, DigestRead(keys, wants_sizes=True), timeout_s)
+        reply = await ask(self._parts.context.transport, node_id, DigestRead(keys, wants_sizes=True), timeout_s)
         return reply.entries if isinstance(reply, Digests) else ()
 
     async def _own_entries(self, keys: Sequence[bytes]) -> list[ScanEntry]:

@@ -103,7 +103,7 @@ def folded(
         return None
     together = list(writes[: len(edits)])
     key = writes[0][0].changes[writes[0][1]][0]
-    unchanged = Condition(ConditionKind.IF_VERSION, base.origin)
+    unchanged = Condition(ConditionKind.IF_VERSION, base.version)
     put = Put(record.value, record.content_type, unchanged, record.expires_at_ms, keeps_value=only_touch(edits))
 
     def ended(outcomes: Sequence[tuple[int, Outcome]]) -> None:

@@ -16,7 +16,7 @@ from collections.abc import Callable, Sequence
 
 from kvstore.cluster.coordination.driver import ProtocolContext
 from kvstore.cluster.protocol.messages import Accept, NoReply, PeerResult
-from kvstore.storage.ballot import NONE, slot_of
+from kvstore.storage.ballot import NONE, node_id_of
 from kvstore.storage.record import ReplicaState
 
 ANNOUNCED_S = 2.0
@@ -30,9 +30,9 @@ ANNOUNCING_S_MAX = 0.05
 class ContentionTracker:
     """What a primary knows of others."""
 
-    def __init__(self, own_slot: int, now_s: Callable[[], float], weak_accepts: Sequence[int]) -> None:
+    def __init__(self, own_id: int, now_s: Callable[[], float], weak_accepts: Sequence[int]) -> None:
         """weak_accepts: how many accepts of weak writes have come to this node's replica, by partition."""
-        self._own_slot = own_slot
+        self._own_id = own_id
         self._now_s = now_s
         self._weak_accepts = weak_accepts
         self._seen = [0] * len(weak_accepts)
@@ -52,7 +52,7 @@ class ContentionTracker:
         if now_s < self._others_until_s or now_s < self._alone_from_s[partition]:
             return False
         highest = NONE if state is None else max(state.promised, state.ballot)
-        return highest == NONE or slot_of(highest) == self._own_slot
+        return highest == NONE or node_id_of(highest) == self._own_id
 
 
 class Announcements:

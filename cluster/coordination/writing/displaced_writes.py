@@ -45,7 +45,7 @@ class MergeBack:
         self._under_way: set[bytes] = set()
         self._next: deque[bytes] = deque()
         self._failures_left = AT_ONCE
-        self._origins = OldestOrigins()
+        self._versions = OldestOrigins()
         self._count = 0
         self.size_bytes = 0
         """Of all of them, as hints count (cluster/coordination/hints.py)."""
@@ -57,23 +57,23 @@ class MergeBack:
 
     def oldest(self, partition: int) -> int | None:
         """The lowest origin of the partition that is kept aside; None when there is none."""
-        return self._origins.oldest(partition)
+        return self._versions.oldest(partition)
 
     def kept(self) -> set[tuple[bytes, int]]:
         """Key and origin of each."""
-        return {(key, origin) for key, records in self._records.items() for origin in records}
+        return {(key, version) for key, records in self._records.items() for version in records}
 
     def add(self, key: bytes, record: Record) -> None:
         """This record is on disk among the kept-aside ones."""
         records = self._records.setdefault(key, {})
-        if record.origin in records:
+        if record.version in records:
             return
-        records[record.origin] = record
+        records[record.version] = record
         partition = self._partition_of(key)
-        self._origins.add(partition, (key, record.origin), record.origin)
+        self._versions.add(partition, (key, record.version), record.version)
         self._count += 1
         self.size_bytes += size_of(key, record)
-        safely(self.on_added, partition, record.origin)
+        safely(self.on_added, partition, record.version)
 
     async def run(self) -> None:
         """Merges, for ever. A slow primary holds back its own keys only."""
@@ -93,10 +93,10 @@ class MergeBack:
 
     def _merge(self, key: bytes) -> None:
         """Merges the newest of a key: what is older is superseded by it."""
-        record = max(self._records[key].values(), key=lambda record: record.origin)
+        record = max(self._records[key].values(), key=lambda record: record.version)
         # To the end of the line, so that keys whose primary is silent don't stand in front for ever.
         self._records[key] = self._records.pop(key)
-        self._propose(key, Merge(record), partial(self._merged, key, record.origin))
+        self._propose(key, Merge(record), partial(self._merged, key, record.version))
 
     def _propose(self, key: bytes, change: Change, ended: Callable[[Outcome], None]) -> None:
         deadline_s = self._context.clock.monotonic_s() + ATTEMPT_S
@@ -108,12 +108,12 @@ class MergeBack:
             self._failures_left -= 1
             raise
 
-    def _merged(self, key: bytes, origin: int, outcome: Outcome) -> None:
+    def _merged(self, key: bytes, version: int, outcome: Outcome) -> None:
         if isinstance(outcome, Written | Settled):
-            self._settled(key, origin)
+            self._settled(key, version)
         else:
             self._failures_left -= 1
-        if isinstance(outcome, Settled) and outcome.record is not None and outcome.record.origin == origin:
+        if isinstance(outcome, Settled) and outcome.record is not None and outcome.record.version == version:
             # A majority had it already, so nothing was proposed: whoever refused it still lacks it.
             self._propose(key, RENEW, partial(self._ended, key))
         else:
@@ -123,14 +123,14 @@ class MergeBack:
         self._under_way.discard(key)
         asyncio.get_running_loop().call_soon(self._merge_next)  # not here: this may be called before submit returns
 
-    def _settled(self, key: bytes, origin: int) -> None:
+    def _settled(self, key: bytes, version: int) -> None:
         """The key is settled on this origin or a newer one."""
         records = self._records[key]
         partition = self._partition_of(key)
-        for old in [old for old in records if old <= origin]:
+        for old in [old for old in records if old <= version]:
             self._count -= 1
             self.size_bytes -= size_of(key, records.pop(old))
-            self._origins.remove(partition, (key, old))
+            self._versions.remove(partition, (key, old))
             self._forget(key, old)
         if not records:
             del self._records[key]
@@ -139,5 +139,5 @@ class MergeBack:
         return partition_of(key, self._topology().partitions)
 
 
-def _nobody_cares(partition: int, origin: int) -> None:
+def _nobody_cares(partition: int, version: int) -> None:
     """Until somebody does."""

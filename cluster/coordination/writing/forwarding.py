@@ -93,7 +93,7 @@ class Forwarding(HasDeadline):
         if not self._context.transport.is_alive(self._primary):
             self._lost()
 
-    def _answered(self, slot: int, answer: PeerResult) -> None:
+    def _answered(self, node_id: int, answer: PeerResult) -> None:
         if not self._waiting:
             return
         if type(answer) is Forwarded and len(self._waiting) == 1:
@@ -138,7 +138,7 @@ class Forwarding(HasDeadline):
 
 def _unknown(batch: Batch, place: int) -> Unknown:
     change = batch.changes[place][1]
-    return Unknown(batch.needed, 0, (), change.record.origin if isinstance(change, Merge) else None)
+    return Unknown(batch.needed, 0, (), change.record.version if isinstance(change, Merge) else None)
 
 
 def _tell_in_doubt(batch: Batch, outcomes: Sequence[tuple[int, Outcome]]) -> None:
@@ -152,12 +152,12 @@ class Forwards:
     """What other nodes forward to this one, because it is the primary of their keys."""
 
     def __init__(
-        self, primary: Primary, fitness: NodeHealth, topology: Callable[[], Topology], own_slot: int, clock: Clock
+        self, primary: Primary, fitness: NodeHealth, topology: Callable[[], Topology], own_id: int, clock: Clock
     ) -> None:
         self._primary = primary
         self._fitness = fitness
         self._topology = topology
-        self._own_slot = own_slot
+        self._own_id = own_id
         self._now_s = clock.monotonic_s
         self.admission = Admission()
         self.is_closed = False
@@ -209,8 +209,8 @@ class Forwards:
         topology = self._topology()
         roster = self._primary.context.peer_health
         for partition in set(slices_of([key for key, _ in changes], topology.partitions)):
-            if not topology.keeps(self._own_slot, partition):
+            if not topology.keeps(self._own_id, partition):
                 return "this node holds no replica of the key"
-            if (reason := roster.why_cut_off(topology.replica_slots[partition], topology.majority)) is not None:
+            if (reason := roster.why_cut_off(topology.replica_ids[partition], topology.majority)) is not None:
                 return reason
         return None

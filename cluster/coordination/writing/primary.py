@@ -270,20 +270,20 @@ class Primary:
         return state.record is None or state.record.fences is None
 
     def go_on_prepared(
-        self, write: Write, prepared: Prepared, slots: tuple[int, ...], topology: Topology
+        self, write: Write, prepared: Prepared, node_ids: tuple[int, ...], topology: Topology
     ) -> Accept | None:
         """Continue a write whose ballot these replicas have just promised. Return its accept, if it has one yet."""
         key, change = write[0].changes[write[1]]
         if change == SETTLE and prepared.base is None:
             self.prepared.put(key, *prepared)
-            self.decided(write, topology, Refuted(None, slots))
+            self.decided(write, topology, Refuted(None, node_ids))
             return None
         if not self._may_use(key, prepared.ballot, topology, change):
             self.converse(write, topology)
             return None
         accept = self._accept(key, change, prepared, self.context.ballots.tick())
         if accept is None:
-            self.converse(write, topology, just_promised=slots)
+            self.converse(write, topology, just_promised=node_ids)
         return accept
 
     def _beginning(self, writes: list[Write]) -> list[Write]:
@@ -382,16 +382,18 @@ class Primary:
         steps = proposer.run(just_promised) if begun is None else proposer.carry_on(begun)
         decided = partial(self.decided, write, topology)
         undecided = partial(self._undecided, write, proposer)
-        slots = topology.replicas_of(key)
-        ProtocolDriver(self.context, key, steps, slots, batch.deadline_s, decided, undecided, topology, votes).start()
+        node_ids = topology.replicas_of(key)
+        ProtocolDriver(
+            self.context, key, steps, node_ids, batch.deadline_s, decided, undecided, topology, votes
+        ).start()
 
     def decided(self, write: Write, topology: Topology, end: Chosen | Refuted | Uncertain) -> None:
         """What became of it."""
         batch, place = write
         key, change = batch.changes[place]
-        names = topology.names(end.slots)
+        names = topology.names(end.node_ids)
         if isinstance(end, Uncertain):
-            self.end(write, Unknown(batch.needed, len(names), names, end.origin or None, end.is_id_reused))
+            self.end(write, Unknown(batch.needed, len(names), names, end.version or None, end.is_id_reused))
             return
         self._refuse_behind(key, end.record, names)
         self.lines.settled(key, change, end.record, is_new=isinstance(end, Chosen))
@@ -402,7 +404,7 @@ class Primary:
         # A refusal waits for no more replicas than it takes; what a reader's fence marked is no refusal.
         is_done = isinstance(end, Chosen) or (isinstance(change, Settle) and change.is_remembered(end.record))
         is_done = is_done or isinstance(logged, Written | Edited)
-        is_short = topology.votes_of(key)(end.slots) < batch.needed
+        is_short = topology.votes_of(key)(end.node_ids) < batch.needed
         if is_short and end.record is not None and (is_done or isinstance(change, ResolveIntent)):
             self.release(key)
             self._spread(write, topology, end.record, end)
@@ -440,14 +442,14 @@ class Primary:
         key, change = batch.changes[place]
         spread = Spread(key, record, needed=batch.needed, majority=topology.majority, votes=topology.votes_of(key))
 
-        def reached(slots: tuple[int, ...]) -> None:
+        def reached(node_ids: tuple[int, ...]) -> None:
             request = retries.request_of(change)
-            names = topology.names(slots)
+            names = topology.names(node_ids)
             tell(write, (request and retries.logged_outcome(record, request, names)) or _outcome_of(change, end, names))
 
         def fell_short() -> None:
-            names = topology.names(spread.slots)
-            tell(write, Unknown(batch.needed, max(len(names), topology.majority), names, record.origin))
+            names = topology.names(spread.node_ids)
+            tell(write, Unknown(batch.needed, max(len(names), topology.majority), names, record.version))
 
         asked = topology.replicas_of(key)
         ProtocolDriver(self.context, key, spread.run(), asked, batch.deadline_s, reached, fell_short, topology).start()
@@ -458,11 +460,11 @@ def _outcome_of(change: Change | Compute, end: Chosen | Refuted, names: tuple[st
         case Compute(), _:
             return Computed(end.record, isinstance(end, Chosen))
         case Put() | Merge(), Chosen(record):
-            return Written(record.origin, len(names), names)
+            return Written(record.version, len(names), names)
         case Put() as put, _:
             return put.conflict(end.record, names)
         case Edit() as edit, Chosen(record, _, over):
-            return edit.outcome(over, record.origin, names)
+            return edit.outcome(over, record.version, names)
         case Edit() as edit, _:
             return edit.outcome(end.record, NONE, names)
         case WriteIntent(edits=[edit]), _ if not is_intent(end.record):

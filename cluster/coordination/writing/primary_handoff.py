@@ -44,7 +44,7 @@ class Succession:
         primary: Primary,
         offer: OfferToOthers,
         topology: Callable[[], Topology],
-        own_slot: int,
+        own_id: int,
         tasks: Tasks,
     ) -> None:
         self._context = context
@@ -52,7 +52,7 @@ class Succession:
         self._offer = offer
         self._tasks = tasks
         self._topology = topology
-        self._own_slot = own_slot
+        self._own_id = own_id
         self._now_s = context.clock.monotonic_s
         self._holds: list[Container[int]] = []
         """The partitions of each reason to hold writes back."""
@@ -62,7 +62,7 @@ class Succession:
 
     def succeed(self, partitions: Container[int], predecessors: Collection[int]) -> None:
         """This node may be the primary of these from now on, where those nodes were."""
-        asked = [slot for slot in predecessors if slot != self._own_slot]
+        asked = [node_id for node_id in predecessors if node_id != self._own_id]
 
         async def take_over() -> None:
             await asyncio.gather(*map(self._relieve, asked))
@@ -72,31 +72,31 @@ class Succession:
             self._hold(partitions)
             self._tasks.spawn(take_over(), "take over as primary")
 
-    async def _relieve(self, slot: int) -> None:
+    async def _relieve(self, node_id: int) -> None:
         """A node that returns is fit by the word of some, and may not have met the one that stood in for it yet. One
         of the older protocol can't be asked, and has a moment to end what it has begun."""
         roster = self._context.peer_health
         end_s = self._now_s() + HOLD_S
-        await until(lambda: slot in roster.protocols, HOLD_S, LOOK_S)
-        await until(partial(roster.can_move, slot), min(MEET_S, end_s - self._now_s()), LOOK_S)
-        if roster.can_move(slot):
-            await ask(self._context.transport, slot, HandOver(self._own_slot), end_s - self._now_s())
+        await until(lambda: node_id in roster.protocols, HOLD_S, LOOK_S)
+        await until(partial(roster.can_move, node_id), min(MEET_S, end_s - self._now_s()), LOOK_S)
+        if roster.can_move(node_id):
+            await ask(self._context.transport, node_id, HandOver(self._own_id), end_s - self._now_s())
 
     def entered(self, before: Topology) -> None:
         """Partitions have other replicas than under that topology."""
         primary_of = self._context.peer_health.primary_of
-        own = self._own_slot
-        pairs = enumerate(zip(before.replica_slots, self._topology().replica_slots, strict=True))
+        own = self._own_id
+        pairs = enumerate(zip(before.replica_ids, self._topology().replica_ids, strict=True))
         gained = {one: was for one, (old, new) in pairs if primary_of(new) == own != (was := primary_of(old))}
         self._pass_on()
-        self.succeed(gained, sorted({slot for slot in gained.values() if slot is not None}))
+        self.succeed(gained, sorted({node_id for node_id in gained.values() if node_id is not None}))
 
     async def hand_over(self, request: HandOver, respond: Respond, token: int) -> None:
         """Answers when nothing is under way here of which that node is the primary."""
 
         def is_through() -> bool:
-            is_known = self._context.peer_health.is_writable(request.slot, needs_room=False)
-            return is_known and all(self._primary_of(key) != request.slot for key in self._under_way())
+            is_known = self._context.peer_health.is_writable(request.node_id, needs_room=False)
+            return is_known and all(self._primary_of(key) != request.node_id for key in self._under_way())
 
         self._pass_on()
         await until(is_through, HOLD_S, LOOK_S)
@@ -116,12 +116,12 @@ class Succession:
         return [key for key in self._primary.queues if key not in self._held]
 
     def _primary_of(self, key: bytes) -> int | None:
-        slots = self._topology().replicas_of(key)
-        return self._context.peer_health.primary_of([slot for slot in slots if slot not in self._retired])
+        node_ids = self._topology().replicas_of(key)
+        return self._context.peer_health.primary_of([node_id for node_id in node_ids if node_id not in self._retired])
 
     @property
     def _retired(self) -> tuple[int, ...]:
-        return (self._own_slot,) if self._has_retired else ()
+        return (self._own_id,) if self._has_retired else ()
 
     def _pass_on(self) -> None:
         self._pass_on_until_s = self._now_s() + PASS_ON_S
@@ -145,7 +145,7 @@ class Succession:
         key, change = batch.changes[place]
         passes_on = self._has_retired or now_s < self._pass_on_until_s
         may_travel = passes_on and batch.passes < PASSES_MAX and not isinstance(change, Compute)
-        if may_travel and self._primary_of(key) not in (None, self._own_slot):
+        if may_travel and self._primary_of(key) not in (None, self._own_id):
             onward = by_itself(write, partial(tell, write))
             onward.passes += 1
             self._primary.release(key)

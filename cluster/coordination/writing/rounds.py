@@ -84,9 +84,9 @@ class Turn:
             alike.setdefault(voters, []).append(write)
         if self._in_any_order and len(alike) > 1:
             alike = _merged(alike)
-        for (slots, _), together in alike.items():
-            alive = writable(slots)
-            with_full = alive if len(alive) == len(slots) else writable(slots, needs_room=False)
+        for (node_ids, _), together in alike.items():
+            alive = writable(node_ids)
+            with_full = alive if len(alive) == len(node_ids) else writable(node_ids, needs_room=False)
             if len(with_full) == len(alive):
                 safely(self._begin, together, alive, topology)
                 continue
@@ -156,7 +156,7 @@ class Round(HasDeadline, Generic[OwnerType]):
 
     # -- what a subclass brings --------------------------------------------------------------------------------------
 
-    def granted(self, places: list[int], slots: tuple[int, ...]) -> None:
+    def granted(self, places: list[int], node_ids: tuple[int, ...]) -> None:
         """A quorum, these replicas, has granted what stands at these places."""
         raise NotImplementedError
 
@@ -178,21 +178,21 @@ class Round(HasDeadline, Generic[OwnerType]):
     def _ask(self) -> None:
         if self._open:
             request = self.context.under(self.epoch, self.request)
-            for slot in reversed(self.asked):  # A primary comes last, so its commit does not delay the messages.
-                self.context.transport.send(slot, request, self._answered)
+            for node_id in reversed(self.asked):  # A primary comes last, so its commit does not delay the messages.
+                self.context.transport.send(node_id, request, self._answered)
 
-    def _answered(self, slot: int, answer: PeerResult) -> None:
+    def _answered(self, node_id: int, answer: PeerResult) -> None:
         if not self._open:
             return
-        self._outstanding.discard(slot)
+        self._outstanding.discard(node_id)
         if type(answer) is AcceptedMany or type(answer) is PromisedMany:
-            self._granted_by.append(slot)
+            self._granted_by.append(node_id)
             for place in answer.left:
-                self._left_by.setdefault(place, []).append(slot)
+                self._left_by.setdefault(place, []).append(node_id)
             if type(answer) is AcceptedMany:
                 self.unpromised.update(answer.unpromised)
         elif type(answer) is NoReply:
-            self.lost.append(slot)
+            self.lost.append(node_id)
         self._count()
         if not self._open:
             self._end()
@@ -212,9 +212,9 @@ class Round(HasDeadline, Generic[OwnerType]):
             if by_all:
                 safely(self.granted, by_all, tuple(self._granted_by))
             for place in list(self._open):
-                if count(slots := self.votes(place)) >= self._quorum:
+                if count(node_ids := self.votes(place)) >= self._quorum:
                     del self._open[place]
-                    safely(self.granted, [place], slots)
+                    safely(self.granted, [place], node_ids)
         possible = self._outstanding.union(self._granted_by)
         if left_by or count(possible) < self._quorum:
             self._leave([at for at in self._open if count(possible.difference(left_by.get(at, ()))) < self._quorum])
@@ -227,7 +227,7 @@ class Round(HasDeadline, Generic[OwnerType]):
     def votes(self, place: int) -> tuple[int, ...]:
         """Who has granted this one so far."""
         left_by = self._left_by.get(place, ())
-        return tuple([slot for slot in self._granted_by if slot not in left_by])
+        return tuple([node_id for node_id in self._granted_by if node_id not in left_by])
 
     def _end(self) -> None:
         """All are granted or left. A slow replica's answer is still waited for, and must hold on to nothing."""

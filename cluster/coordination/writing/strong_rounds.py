@@ -48,7 +48,7 @@ class Proposing(Protocol):
         """Start accept rounds for these writes."""
 
     def go_on_prepared(
-        self, write: Write, prepared: Prepared, slots: tuple[int, ...], topology: Topology
+        self, write: Write, prepared: Prepared, node_ids: tuple[int, ...], topology: Topology
     ) -> Accept | None:
         """Continue a write whose ballot has just been promised."""
 
@@ -67,13 +67,13 @@ class AcceptRound(Round[Proposing]):
 
     request: AcceptMany
 
-    def granted(self, places: list[int], slots: tuple[int, ...]) -> None:
+    def granted(self, places: list[int], node_ids: tuple[int, ...]) -> None:
         """Finish the writes that a majority has accepted."""
         primary = self.owner
         accepts = self.request.accepts
-        names = self.topology.names(slots)
+        names = self.topology.names(node_ids)
         written: dict[Batch, list[tuple[int, Written]]] = {}
-        copies = self.count(slots)
+        copies = self.count(node_ids)
         for at in places:
             accept = accepts[at]
             (batch, place) = self.writes[at]
@@ -83,9 +83,9 @@ class AcceptRound(Round[Proposing]):
                 primary.prepared.put(key, accept.next_ballot, record)
             if primary.queues[key] is None and copies >= batch.needed and type(batch.changes[place][1]) is Put:
                 primary.release(key)
-                written.setdefault(batch, []).append((place, Written(record.origin, len(slots), names)))
+                written.setdefault(batch, []).append((place, Written(record.version, len(node_ids), names)))
             else:
-                primary.decided(self.writes[at], self.topology, Chosen(record, slots))
+                primary.decided(self.writes[at], self.topology, Chosen(record, node_ids))
         for batch, outcomes in written.items():
             safely(batch.on_outcomes, outcomes)
 
@@ -98,8 +98,8 @@ class AcceptRound(Round[Proposing]):
         """Report an unknown outcome, because the accept was sent and its time has run out."""
         write = self.writes[place]
         votes = self.votes(place)
-        origin = self.request.accepts[place].record.origin
-        self.owner.end(write, Unknown(write[0].needed, len(votes), (), origin))
+        version = self.request.accepts[place].record.version
+        self.owner.end(write, Unknown(write[0].needed, len(votes), (), version))
 
 
 class PrepareRound(Round[Proposing]):
@@ -107,7 +107,7 @@ class PrepareRound(Round[Proposing]):
 
     request: PrepareMany
 
-    def granted(self, places: list[int], slots: tuple[int, ...]) -> None:
+    def granted(self, places: list[int], node_ids: tuple[int, ...]) -> None:
         """Send the accepts of the puts whose ballots a majority has promised."""
         next_ballots = self.context.ballots.ticks(len(places))
         writes = [self.writes[at] for at in places]
@@ -141,18 +141,18 @@ class ComparingPrepareRound(PrepareRound):
         self._summaries = {}
         super().begin()
 
-    def _answered(self, slot: int, answer: PeerResult) -> None:
+    def _answered(self, node_id: int, answer: PeerResult) -> None:
         if self._open and type(answer) is PromisedMany:
             if answer.summaries is None or len(answer.summaries) != len(self.writes):  # an older node
                 answer = PromisedMany(list(range(len(self.writes))))
             else:
-                self._summaries[slot] = answer.summaries
-        super()._answered(slot, answer)
+                self._summaries[node_id] = answer.summaries
+        super()._answered(node_id, answer)
 
-    def granted(self, places: list[int], slots: tuple[int, ...]) -> None:
+    def granted(self, places: list[int], node_ids: tuple[int, ...]) -> None:
         """Send the accepts of the keys on which these replicas agree."""
         primary = self.owner
-        replies = [self._summaries[slot] for slot in slots]
+        replies = [self._summaries[node_id] for node_id in node_ids]
         accepts: list[Accept] = []
         writes: list[Write] = []
         for at in places:
@@ -162,7 +162,7 @@ class ComparingPrepareRound(PrepareRound):
             prepared = prepared_from(prepare.ballot, own, [summaries[at] for summaries in replies])
             if prepared is None:
                 safely(self.left, at)
-            elif (accept := primary.go_on_prepared(write, prepared, slots, self.topology)) is not None:
+            elif (accept := primary.go_on_prepared(write, prepared, node_ids, self.topology)) is not None:
                 accepts.append(accept)
                 writes.append(write)
         primary.send(accepts, writes, self.asked, self.topology)

@@ -29,9 +29,9 @@ this, so that the ballot which they prepare with one write is still high enough 
 class UnpreparedPuts:
     """The state of these rules at one node."""
 
-    def __init__(self, ballots: BallotClock, own_slot: int, clock_offset_max_s: float) -> None:
+    def __init__(self, ballots: BallotClock, own_id: int, clock_offset_max_s: float) -> None:
         self._ballots = ballots
-        self._own_slot = own_slot
+        self._own_id = own_id
         self._skew_ms = int(2 * clock_offset_max_s * 1000)
         self._owner_since_ms = ballots.latest_ms()
         self._attempts: dict[RequestId, int] = {}
@@ -64,7 +64,7 @@ class UnpreparedPuts:
         return True
 
     def _is_owner(self, key: bytes, request: RequestId, topology: Topology) -> bool:
-        is_first_replica = topology.move is None and topology.replicas_of(key)[0] == self._own_slot
+        is_first_replica = topology.move is None and topology.replicas_of(key)[0] == self._own_id
         return is_first_replica and request.created_ms > self._owner_since_ms
 
     def lower_bound(self, key: bytes, change: object, topology: Topology) -> int:

@@ -52,7 +52,7 @@ class WeakWriter:
         context: ProtocolContext,
         replica: Replica,
         topology: Callable[[], Topology],
-        own_slot: int,
+        own_id: int,
         *,
         hints: Hints,
         keep_aside: KeepAside,
@@ -61,7 +61,7 @@ class WeakWriter:
         self.context = context
         self._replica = replica
         self._topology = topology
-        self.own_slot = own_slot
+        self.own_id = own_id
         self.hints = hints
         self.keep_aside = keep_aside
         self._clock_offset_max_s = clock_offset_max_s
@@ -74,7 +74,7 @@ class WeakWriter:
     def may_keep_alone(self) -> bool:
         """Whether a write that is on no disk but this node's may be called written."""
         topology = self._topology()
-        return not (topology.is_changed and topology.is_passing(self.own_slot))
+        return not (topology.is_changed and topology.is_passing(self.own_id))
 
     def submit(self, batch: Batch, places: Iterable[int], level: Level) -> None:
         """Writes what stands at these places; each has its outcome exactly once, by the deadline."""
@@ -116,7 +116,7 @@ class WeakWriter:
         key = write[0].changes[write[1]][0]
         primary = topology.replicas_of(key)[0]
         partition = partition_of(key, topology.partitions)
-        if primary == self.own_slot or self._announcements.is_known(partition):
+        if primary == self.own_id or self._announcements.is_known(partition):
             return True
         go_on = _WeakWriting(self, write, record, topology).announced
         self._announcements.make(partition, primary, Accept(key, record, NONE, yielding=True), go_on)
@@ -137,8 +137,8 @@ class WeakWriter:
     def oldest(self, partition: int) -> int | None:
         """The lowest origin of the writes of this partition that are under way; None when there is none."""
         partitions = self._topology().partitions
-        origins = (origin for origin, key in self.under_way.items() if partition_of(key, partitions) == partition)
-        return min(origins, default=None)
+        versions = (version for version, key in self.under_way.items() if partition_of(key, partitions) == partition)
+        return min(versions, default=None)
 
 
 class _WeakRound(Round[WeakWriter]):
@@ -147,19 +147,19 @@ class _WeakRound(Round[WeakWriter]):
     request: AcceptMany
     hedges = True
 
-    def granted(self, places: list[int], slots: tuple[int, ...]) -> None:
+    def granted(self, places: list[int], node_ids: tuple[int, ...]) -> None:
         """As many as were asked for have them on disk. Who is merely slow was sent them; who is gone needs a hint."""
         is_anybody_gone = self.lost or not all(map(self.context.peer_health.is_writable, self.asked))
-        names = self.topology.names(slots)
+        names = self.topology.names(node_ids)
         told: dict[Batch, list[tuple[int, Written]]] = {}
         for at in places:
             if is_anybody_gone:
-                self._conversation(at, slots).taken()
+                self._conversation(at, node_ids).taken()
                 continue
-            origin = self.request.accepts[at].record.origin
+            version = self.request.accepts[at].record.version
             (batch, place) = self.writes[at]
-            del self.owner.under_way[origin]
-            told.setdefault(batch, []).append((place, Written(origin, len(slots), names)))
+            del self.owner.under_way[version]
+            told.setdefault(batch, []).append((place, Written(version, len(node_ids), names)))
         for batch, outcomes in told.items():
             safely(batch.on_outcomes, outcomes)
 
@@ -171,11 +171,11 @@ class _WeakRound(Round[WeakWriter]):
         """See Round. There is no time to ask again."""
         self._conversation(place, self.votes(place)).fell_short()
 
-    def _conversation(self, place: int, slots: tuple[int, ...]) -> _WeakWriting:
+    def _conversation(self, place: int, node_ids: tuple[int, ...]) -> _WeakWriting:
         """Its own, from here on; these replicas have it."""
         record = self.request.accepts[place].record
         writing = _WeakWriting(self.owner, self.writes[place], record, self.topology)
-        writing.heard(self.topology.names(slots), self.lost)
+        writing.heard(self.topology.names(node_ids), self.lost)
         return writing
 
 
@@ -195,18 +195,18 @@ class _WeakWriting(HasDeadline):
 
     def _set_record(self, record: Record) -> None:
         topology = self._topology
-        slots = self._topology.replicas_of(self._key)
+        node_ids = self._topology.replicas_of(self._key)
         self._record = record
         self._write = WeakWrite(
             self._key,
             record,
             needed=self._batch.needed,
             majority=topology.majority,
-            replicas=len(slots),
+            replicas=len(node_ids),
             name_of=topology.name_of,
             horizon=self._writer.horizon,
             votes=topology.votes_of(self._key),
-            slots=slots,
+            node_ids=node_ids,
         )
 
     def heard(self, names: tuple[str, ...], lost: list[int]) -> None:
@@ -227,10 +227,10 @@ class _WeakWriting(HasDeadline):
             self._keep_sole()
             return
         context = self._writer.context
-        slots = self._topology.replicas_of(self._key)
+        node_ids = self._topology.replicas_of(self._key)
         until_s = self._batch.asked_until_s
         ProtocolDriver(
-            context, self._key, self._write.run(), slots, until_s, self._ended, self.fell_short, self._topology
+            context, self._key, self._write.run(), node_ids, until_s, self._ended, self.fell_short, self._topology
         ).start()
 
     def _ended(self, end: Taken | Stuck | Outrun) -> None:
@@ -257,13 +257,14 @@ class _WeakWriting(HasDeadline):
     def _missed(self) -> tuple[int, ...]:
         """The home replicas that will not have it by themselves. One that is merely slow will, for it was sent it."""
         write = self._write
-        by_slot = self._topology.by_slot
+        by_node_id = self._topology.by_node_id
         is_writable = self._writer.context.peer_health.is_writable
         needs_room = self._record.value is not None
         return tuple(
-            slot
-            for slot in self._topology.replicas_of(self._key)
-            if (not is_writable(slot, needs_room) or slot in write.lost) and by_slot[slot].name not in write.taken
+            node_id
+            for node_id in self._topology.replicas_of(self._key)
+            if (not is_writable(node_id, needs_room) or node_id in write.lost)
+            and by_node_id[node_id].name not in write.taken
         )
 
     def _hinted(self) -> None:
@@ -315,8 +316,8 @@ class _WeakWriting(HasDeadline):
         if self._is_over:
             return
         self._then = self._admit_hint
-        slots = self._topology.replicas_of(self._key)
-        is_there_room = self._writer.hints.add(self._key, self._record, slots, True, self._kept)
+        node_ids = self._topology.replicas_of(self._key)
+        is_there_room = self._writer.hints.add(self._key, self._record, node_ids, True, self._kept)
         self._release()
         if not is_there_room:
             self._writer.context.sweeper.discard(self)
@@ -327,7 +328,7 @@ class _WeakWriting(HasDeadline):
         if not self._is_over:
             self._writer.context.sweeper.discard(self)
             if self._writer.may_keep_alone:
-                self._tell(Written(self._record.origin, 1, self._topology.names([self._writer.own_slot]), hinted=True))
+                self._tell(Written(self._record.version, 1, self._topology.names([self._writer.own_id]), hinted=True))
             else:
                 self._admit_hint()
 
@@ -341,7 +342,7 @@ class _WeakWriting(HasDeadline):
         names = tuple(sorted(self._write.taken))
         needed = self._batch.needed
         if self._write.may_be_applied or self._is_kept:
-            self._tell(Unknown(needed, len(names), names, self._record.origin))
+            self._tell(Unknown(needed, len(names), names, self._record.version))
         else:
             self._tell(Unavailable(needed, len(names), names, reason))
 
@@ -365,4 +366,4 @@ class _WeakWriting(HasDeadline):
 
     def _release(self) -> None:
         """From here on somebody else knows of it: a replica, the hints, what is kept aside, or nobody."""
-        self._writer.under_way.pop(self._record.origin, None)
+        self._writer.under_way.pop(self._record.version, None)

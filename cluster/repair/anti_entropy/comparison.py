@@ -107,9 +107,9 @@ class Comparing:
     async def _compare_roots(self, asking: Asking, partitions: Sequence[int]) -> RootsCompared | None:
         parts = self._parts
         floors: Mapping[int, int] = parts.watermarks.floors
-        differed = self._ledger.differing.get(asking.slot)
+        differed = self._ledger.differing.get(asking.node_id)
         request = CompareRoots(
-            parts.slot,
+            parts.node_id,
             [(partition, parts.trees.root(partition)) for partition in partitions],
             [(partition, floors[partition]) for partition in partitions if partition in floors],
             None if differed is None else sorted(differed),
@@ -220,9 +220,9 @@ class Comparing:
 
     def _roots(self, request: CompareRoots) -> PeerReply:
         now_s = self._parts.context.clock.monotonic_s()
-        self._ledger.asked_s[request.slot] = now_s
+        self._ledger.asked_s[request.node_id] = now_s
         if request.differed is not None:
-            self._ledger.compared(request.slot, set(request.differed), now_s)
+            self._ledger.compared(request.node_id, set(request.differed), now_s)
         trees = self._parts.trees
         floors = self._parts.watermarks.floors
         told = dict(request.floors)

@@ -45,7 +45,7 @@ class AntiEntropy:
         self._interval_s = interval_s
         self._clock = parts.context.clock
         self._random = parts.context.random
-        self.ledger = Ledger(parts.topology, parts.slot)
+        self.ledger = Ledger(parts.topology, parts.node_id)
         self.comparing = Comparing(parts, self.ledger, on_higher_floor)
         self._mending = Mending(parts)
         self._locks: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
@@ -70,61 +70,65 @@ class AntiEntropy:
         while True:
             await asyncio.sleep(self._interval_s * (0.75 + self._random.random() / 2))
             for member in self._parts.topology().members:
-                if member.slot != self._parts.slot:
-                    safely(self._take_turn, member.slot)
+                if member.node_id != self._parts.node_id:
+                    safely(self._take_turn, member.node_id)
 
-    def _take_turn(self, slot: int) -> None:
-        if slot in self._under_way or self._parts.health.bars or not self._parts.context.peer_health.is_readable(slot):
+    def _take_turn(self, node_id: int) -> None:
+        if (
+            node_id in self._under_way
+            or self._parts.health.bars
+            or not self._parts.context.peer_health.is_readable(node_id)
+        ):
             return
-        if slot < self._parts.slot and not self._is_silent(slot):
+        if node_id < self._parts.node_id and not self._is_silent(node_id):
             return
-        if self._skip.get(slot, 0) > 0:
-            self._skip[slot] -= 1
+        if self._skip.get(node_id, 0) > 0:
+            self._skip[node_id] -= 1
             return
-        self._under_way.add(slot)
-        self._parts.tasks.spawn(self._compare_with(slot), "compare with a peer")
+        self._under_way.add(node_id)
+        self._parts.tasks.spawn(self._compare_with(node_id), "compare with a peer")
 
-    def _is_silent(self, slot: int) -> bool:
+    def _is_silent(self, node_id: int) -> bool:
         """Whether that peer does not compare itself with this node, though it is its turn."""
-        last_s = self.ledger.asked_s.get(slot, self._began_s)
+        last_s = self.ledger.asked_s.get(node_id, self._began_s)
         return self._clock.monotonic_s() - last_s > SILENT_TURNS * self._interval_s + SILENT_S
 
-    async def _compare_with(self, slot: int) -> None:
+    async def _compare_with(self, node_id: int) -> None:
         """Goes on as long as that brings anything together."""
         try:
-            while await self._compare_once(slot):
+            while await self._compare_once(node_id):
                 pass
         finally:
-            self._under_way.discard(slot)
+            self._under_way.discard(node_id)
 
-    async def _compare_once(self, slot: int) -> bool:
+    async def _compare_once(self, node_id: int) -> bool:
         """Whether records have moved, so that it is worth looking again at once."""
         tally = Tally()
-        asking = Asking(self._parts.context, slot, self._parts.slot, tally)
-        async with self._locks[slot]:
+        asking = Asking(self._parts.context, node_id, self._parts.node_id, tally)
+        async with self._locks[node_id]:
             try:
-                found = await self.comparing.find(asking, self.ledger.shared_with(slot))
+                found = await self.comparing.find(asking, self.ledger.shared_with(node_id))
                 if found is None:
                     return False
                 left: set[bytes] = set()
                 if found.differences:
                     await asyncio.sleep(SECOND_LOOK_S)
                     left = await self._mending.mend(asking, found.differences)
-                self._note(slot, found, tally, left)
+                self._note(node_id, found, tally, left)
             finally:
                 self.ledger.totals.add(tally)
-        self._idle_turns[slot] = 0 if tally.moved or not left else self._idle_turns.get(slot, 0) + 1
-        self._skip[slot] = min(1 << self._idle_turns[slot], IDLE_TURNS_MAX + 1) - 1
+        self._idle_turns[node_id] = 0 if tally.moved or not left else self._idle_turns.get(node_id, 0) + 1
+        self._skip[node_id] = min(1 << self._idle_turns[node_id], IDLE_TURNS_MAX + 1) - 1
         return tally.moved > 0
 
-    def _note(self, slot: int, found: Found, tally: Tally, left: set[bytes]) -> None:
+    def _note(self, node_id: int, found: Found, tally: Tally, left: set[bytes]) -> None:
         partition_of = self._parts.trees.partition_of
         differing = found.left_out | {partition_of(key) for key in tally.differed | left}
-        self.ledger.compared(slot, differing, self._clock.monotonic_s())
+        self.ledger.compared(node_id, differing, self._clock.monotonic_s())
         if tally.differed:
             log.info(
                 "replicas differed",
-                peer=self._parts.topology().name_of(slot),
+                peer=self._parts.topology().name_of(node_id),
                 keys=tally.keys_differed,
                 fetched=tally.keys_fetched,
                 sent=tally.keys_sent,
@@ -141,8 +145,8 @@ class AntiEntropy:
         repair = _Repair(self._parts, self.comparing, self._mending, request.partition)
         try:
             async with asyncio.timeout(request.budget_ms / 1000), AsyncExitStack() as locks:
-                for slot in sorted(repair.askings):
-                    await locks.enter_async_context(self._locks[slot])
+                for node_id in sorted(repair.askings):
+                    await locks.enter_async_context(self._locks[node_id])
                 await repair.run()
         except TimeoutError:
             pass  # what was found and done until then is told
@@ -158,10 +162,11 @@ class _Repair:
         self._comparing = comparing
         self._mending = mending
         self._partition = partition
-        self._slot = parts.slot
+        self._node_id = parts.node_id
         self.tally = Tally()
         self.askings = {
-            slot: Asking(parts.context, slot, parts.slot, self.tally) for slot in parts.other_replicas(partition)
+            node_id: Asking(parts.context, node_id, parts.node_id, self.tally)
+            for node_id in parts.other_replicas(partition)
         }
         self._left: set[bytes] = set()
         self._unreachable: AbstractSet[int] = set(self.askings)
@@ -178,18 +183,18 @@ class _Repair:
     async def _compare_once(self) -> bool:
         """Whether nothing differs any more."""
         found: dict[int, Found] = {}
-        for slot, asking in self.askings.items():
+        for node_id, asking in self.askings.items():
             result = await self._comparing.find(asking, [self._partition], looks_max=1)  # mending looks again
             if result is not None:
-                found[slot] = result
+                found[node_id] = result
         self._unreachable = self.askings.keys() - found.keys()
         self._left = {one.key for result in found.values() for one in result.differences}
         if not self._left:
             return not self._unreachable and not any(result.left_out for result in found.values())
         await asyncio.sleep(SECOND_LOOK_S)
         left: set[bytes] = set()
-        for slot, result in found.items():
-            left |= await self._mending.mend(self.askings[slot], result.differences)
+        for node_id, result in found.items():
+            left |= await self._mending.mend(self.askings[node_id], result.differences)
         self._left = left
         return False
 
@@ -197,7 +202,7 @@ class _Repair:
         """What was found and done so far."""
         tally = self.tally
         return PartitionRepaired(
-            slot=self._slot,
+            node_id=self._node_id,
             differed=len(tally.differed | self._left),
             fetched=tally.keys_fetched,
             sent=tally.keys_sent,

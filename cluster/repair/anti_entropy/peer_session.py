@@ -23,10 +23,10 @@ _encode = msgspec.msgpack.Encoder().encode
 class Asking:
     """The messages of one comparison with one peer, and with this node's own replica."""
 
-    def __init__(self, context: ProtocolContext, slot: int, own_slot: int, tally: Tally) -> None:
+    def __init__(self, context: ProtocolContext, node_id: int, own_id: int, tally: Tally) -> None:
         self._context = context
-        self.slot = slot
-        self._own_slot = own_slot
+        self.node_id = node_id
+        self._own_id = own_id
         self.tally = tally
         self._losses = 0
         self._epoch = context.epoch
@@ -36,7 +36,7 @@ class Asking:
         """Whether the peer seems gone, or may hold other partitions by now: nothing more is to be asked of it."""
         if self._context.epoch != self._epoch:
             return True
-        return self._losses >= LOSSES_MAX or not self._context.peer_health.is_readable(self.slot)
+        return self._losses >= LOSSES_MAX or not self._context.peer_health.is_readable(self.node_id)
 
     async def compare(self, request: Compare) -> PeerResult:
         """One step of the comparison."""
@@ -56,10 +56,10 @@ class Asking:
 
     async def here(self, request: Read | Accept) -> PeerResult:
         """Asks this node's own replica, as anybody would."""
-        return await ask(self._context.transport, self._own_slot, self._context.under(self._epoch, request), ANSWER_S)
+        return await ask(self._context.transport, self._own_id, self._context.under(self._epoch, request), ANSWER_S)
 
     async def _ask(self, request: Request) -> PeerResult:
-        answer = await ask(self._context.transport, self.slot, self._context.under(self._epoch, request), ANSWER_S)
+        answer = await ask(self._context.transport, self.node_id, self._context.under(self._epoch, request), ANSWER_S)
         self._losses = self._losses + 1 if isinstance(answer, NoReply) else 0
         return answer
 

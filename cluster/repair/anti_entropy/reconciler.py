@@ -124,7 +124,7 @@ class _Mended:
         difference = self._difference
         is_newer_here = difference.is_newer_here
         needs_room = difference.here is None or not difference.here.tombstone
-        if is_newer_here and not self._parts.context.peer_health.is_writable(asking.slot, needs_room):
+        if is_newer_here and not self._parts.context.peer_health.is_writable(asking.node_id, needs_room):
             self.end = _End.LEFT
             return
         is_value_here = is_newer_here or difference.is_of_fences

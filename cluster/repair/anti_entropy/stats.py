@@ -62,9 +62,9 @@ class Standing(NamedTuple):
 class Ledger:
     """One node's."""
 
-    def __init__(self, topology: Callable[[], Topology], own_slot: int) -> None:
+    def __init__(self, topology: Callable[[], Topology], own_id: int) -> None:
         self._topology = topology
-        self._own_slot = own_slot
+        self._own_id = own_id
         self.totals = Totals()
         self.differing: dict[int, set[int]] = {}
         """By the peer's slot: the partitions that differed when they were last compared; absent before the first."""
@@ -73,26 +73,26 @@ class Ledger:
         self.asked_s: dict[int, float] = {}
         """By the peer's slot: when it last compared itself with this node."""
 
-    def shared_with(self, slot: int) -> list[int]:
+    def shared_with(self, node_id: int) -> list[int]:
         """The partitions that this node and that one hold."""
         sets = self._topology().homes
-        return [number for number, slots in enumerate(sets) if slot in slots and self._own_slot in slots]
+        return [number for number, node_ids in enumerate(sets) if node_id in node_ids and self._own_id in node_ids]
 
-    def compared(self, slot: int, differing: set[int], now_s: float) -> None:
+    def compared(self, node_id: int, differing: set[int], now_s: float) -> None:
         """All partitions shared with that peer were compared."""
-        self.differing[slot] = differing
-        self.compared_s[slot] = now_s
+        self.differing[node_id] = differing
+        self.compared_s[node_id] = now_s
 
     def standing(self) -> Standing:
         """How this node's partitions stand."""
         counts = [0, 0, 0]
-        for partition in self.shared_with(self._own_slot):
+        for partition in self.shared_with(self._own_id):
             counts[self._standing_of(partition)] += 1
         return Standing(*counts)
 
     def _standing_of(self, partition: int) -> int:
         others = self._topology().homes[partition]
-        seen = [self.differing.get(slot) for slot in others if slot != self._own_slot]
+        seen = [self.differing.get(node_id) for node_id in others if node_id != self._own_id]
         if any(differing is not None and partition in differing for differing in seen):
             return 1
         return 2 if None in seen else 0
@@ -100,7 +100,7 @@ class Ledger:
     @property
     def last_round_s(self) -> float | None:
         """When all peers that share partitions had last been compared with; None before the first time."""
-        peers = {slot for member in self._topology().members if self.shared_with(slot := member.slot)}
-        moments = [self.compared_s.get(slot) for slot in peers - {self._own_slot}]
+        peers = {node_id for member in self._topology().members if self.shared_with(node_id := member.node_id)}
+        moments = [self.compared_s.get(node_id) for node_id in peers - {self._own_id}]
         known = [moment for moment in moments if moment is not None]
         return min(known) if known and len(known) == len(moments) else None

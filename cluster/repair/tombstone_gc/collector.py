@@ -78,13 +78,13 @@ class Floors:
         self._passes += 1
         asks_others = self._passes % ASK_OTHERS_EVERY == 0
         purged = 0
-        for partition, slots in enumerate(parts.topology().replica_slots):
-            leader = next(iter(parts.context.peer_health.writable(slots, needs_room=False)), None)
-            if leader != parts.slot:
+        for partition, node_ids in enumerate(parts.topology().replica_ids):
+            leader = next(iter(parts.context.peer_health.writable(node_ids, needs_room=False)), None)
+            if leader != parts.node_id:
                 self.held_back_by.pop(partition, None)
                 continue
             try:
-                purged += await self._raise(partition, slots, asks_others)
+                purged += await self._raise(partition, node_ids, asks_others)
                 self.held_back_by.pop(partition, None)
             except _HeldBack as why:
                 self.held_back_by[partition] = str(why)
@@ -110,9 +110,9 @@ class Floors:
     def _floor(self) -> int | None:
         """The ballot to raise a floor to: no two nodes ever take the same."""
         ms = self._parts.context.ballots.now_ms() - int(self._purge_after_s * 1000)
-        return ballot_of(ms, 0, self._parts.slot) if ms > EPOCH_MS else None
+        return ballot_of(ms, 0, self._parts.node_id) if ms > EPOCH_MS else None
 
-    async def _raise(self, partition: int, slots: tuple[int, ...], asks_others: bool) -> int:
+    async def _raise(self, partition: int, node_ids: tuple[int, ...], asks_others: bool) -> int:
         """Raises the floor of one partition, if there is anything to purge; how many rows went here.
 
         Raises _HeldBack.
@@ -125,42 +125,42 @@ class Floors:
         if not asks_others and not await parts.engine.purgeable(*places, floor, unix_ms_of(floor)):
             return 0
         topology = parts.topology()
-        if topology.move is not None or topology.replica_slots[partition] != slots:
+        if topology.move is not None or topology.replica_ids[partition] != node_ids:
             raise _HeldBack(CHANGING)
-        members = list(topology.by_slot)
+        members = list(topology.by_node_id)
         self._refuse_without(members)
         if not await self._gate(members, Gate(partition, floor)):
             return 0
-        for slot in slots:
-            if slot != parts.slot:
-                await self._compare(slot, partition, floor)
+        for node_id in node_ids:
+            if node_id != parts.node_id:
+                await self._compare(node_id, partition, floor)
         await self._gate(members, Confirm(partition, floor))
         if parts.topology() is not topology:
             raise _HeldBack(CHANGING)
-        return await self._purge(slots, Purge(partition, floor))
+        return await self._purge(node_ids, Purge(partition, floor))
 
     def _refuse_without(self, members: Iterable[int]) -> None:
         is_fit = partial(self._parts.context.peer_health.is_writable, needs_room=False)
-        away = [self._name(slot) for slot in members if not is_fit(slot)]
+        away = [self._name(node_id) for node_id in members if not is_fit(node_id)]
         if away:
             raise _HeldBack(f"{', '.join(away)} can't be asked: away, or unfit")
 
     async def _gate(self, members: list[int], request: Gate | Confirm) -> int:
         """Puts the gate up everywhere, or asks whether it has held; how many rows would go."""
         purgeable = 0
-        for slot, answer in (await self._ask(members, request, ANSWER_S)).items():
+        for node_id, answer in (await self._ask(members, request, ANSWER_S)).items():
             if not isinstance(answer, Gated):
-                raise _HeldBack(f"{self._name(slot)} {_words(answer)}")
+                raise _HeldBack(f"{self._name(node_id)} {_words(answer)}")
             if not answer.is_clear:
-                raise _HeldBack(f"{self._name(slot)}: {answer.reason}")
+                raise _HeldBack(f"{self._name(node_id)}: {answer.reason}")
             purgeable += answer.purgeable
         return purgeable
 
-    async def _compare(self, slot: int, partition: int, floor: int) -> None:
+    async def _compare(self, node_id: int, partition: int, floor: int) -> None:
         """Compares this replica with another, down to the last key."""
         parts = self._parts
-        name = self._name(slot)
-        found = await self._comparing.find(Asking(parts.context, slot, parts.slot, Tally()), [partition])
+        name = self._name(node_id)
+        found = await self._comparing.find(Asking(parts.context, node_id, parts.node_id, Tally()), [partition])
         if found is None:
             raise _HeldBack(f"{name} can't be compared with")
         old = [one for one in found.differences if holds_back([one.here, one.there], floor)]
@@ -169,25 +169,27 @@ class Floors:
         if found.left_out:
             raise _HeldBack(f"{name} differs too much to be compared to the end")
 
-    async def _purge(self, slots: tuple[int, ...], purge: Purge) -> int:
+    async def _purge(self, node_ids: tuple[int, ...], purge: Purge) -> int:
         """Who does not answer has kept its seal, and will hear of the floor when roots are compared."""
         rows = 0
-        for slot, answer in (await self._ask(slots, purge, PURGED_S)).items():
+        for node_id, answer in (await self._ask(node_ids, purge, PURGED_S)).items():
             if not isinstance(answer, Purged):
-                log.info("a replica purges later", peer=self._name(slot), partition=purge.partition, why=_words(answer))
-            elif slot == self._parts.slot:
+                log.info(
+                    "a replica purges later", peer=self._name(node_id), partition=purge.partition, why=_words(answer)
+                )
+            elif node_id == self._parts.node_id:
                 rows = answer.rows
         return rows
 
-    async def _ask(self, slots: Iterable[int], request: Request, timeout_s: float) -> dict[int, PeerResult]:
+    async def _ask(self, node_ids: Iterable[int], request: Request, timeout_s: float) -> dict[int, PeerResult]:
         """Sends one request to all of them at once; what has not come in time is lost."""
-        asked = list(slots)
+        asked = list(node_ids)
         transport = self._parts.context.transport
-        answers = await asyncio.gather(*(ask(transport, slot, request, timeout_s) for slot in asked))
+        answers = await asyncio.gather(*(ask(transport, node_id, request, timeout_s) for node_id in asked))
         return dict(zip(asked, answers, strict=True))
 
-    def _name(self, slot: int) -> str:
-        return self._parts.topology().name_of(slot)
+    def _name(self, node_id: int) -> str:
+        return self._parts.topology().name_of(node_id)
 
 
 def _words(answer: PeerResult) -> str:
@@ -234,17 +236,17 @@ class FloorMember:
         """
         if floor <= self._parts.watermarks.floors.get(partition, NONE) or partition in self._purging:
             return
-        if self._parts.slot not in self._parts.topology().homes[partition]:
+        if self._parts.node_id not in self._parts.topology().homes[partition]:
             return  # the floor of a partition that moves here comes after its keys
         if self._may_purge(partition, floor):
             self._parts.tasks.spawn(self._purge(Purge(partition, floor), _ignore, 0), "purge")
         else:
             self._parts.replica.partitions.raise_floor(partition, floor)
 
-    def note(self, partition: int, origin: int) -> None:
+    def note(self, partition: int, version: int) -> None:
         """A weak write is kept from now on, for somebody or aside."""
         if self._gates.are_any:
-            self._gates.note(partition, origin, "a write as old as the floor is being kept")
+            self._gates.note(partition, version, "a write as old as the floor is being kept")
 
     def _why_not(self, request: Gate | Confirm | Purge) -> str | None:
         parts = self._parts
@@ -301,8 +303,8 @@ class FloorMember:
         if reason is not None:
             return reason
         for what, oldest in self._oldest.items():
-            origin = oldest(partition)
-            if origin is not None and origin <= floor:
+            version = oldest(partition)
+            if version is not None and version <= floor:
                 return f"{what} is as old as the floor"
         if any(parts.trees.partition_of(key) == partition for key in parts.replica.states.damaged):
             return "a record is damaged"

@@ -30,4 +30,4 @@ def holds_back(copies: Iterable[Record | Row | None], floor: int) -> bool:
     By origin, which is never above the ballot: a weak write that was merged under a ballot above the floor may still
     be older than it, and a replica that has not heard of it would call it superseded.
     """
-    return any(copy is not None and NONE < copy.origin <= floor for copy in copies)
+    return any(copy is not None and NONE < copy.version <= floor for copy in copies)

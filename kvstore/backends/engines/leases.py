@@ -88,16 +88,16 @@ class _Pool:
     async def leases(self, call: Call, ttls_s: Mapping[bytes, float]) -> dict[bytes, int]:
         """By key, one that lasts at least so long."""
         now_s = time.monotonic()
-        slots = {key: self._slot(math.ceil(now_s + ttl_s)) for key, ttl_s in ttls_s.items()}
+        node_ids = {key: self._node_id(math.ceil(now_s + ttl_s)) for key, ttl_s in ttls_s.items()}
 
-        async def grant(slot: tuple[int, int]) -> None:
-            if slot not in self._leases:
-                self._leases[slot] = (await call.ask(call.engine.lease, slot[0] - now_s)).id
+        async def grant(node_id: tuple[int, int]) -> None:
+            if node_id not in self._leases:
+                self._leases[node_id] = (await call.ask(call.engine.lease, node_id[0] - now_s)).id
 
-        await each(grant, set(slots.values()))
-        return {key: self._leases[slot] for key, slot in slots.items()}
+        await each(grant, set(node_ids.values()))
+        return {key: self._leases[node_id] for key, node_id in node_ids.items()}
 
-    def _slot(self, end_s: int) -> tuple[int, int]:
+    def _node_id(self, end_s: int) -> tuple[int, int]:
         """For one more key: that second, and which of its leases."""
         self._keys[end_s] += 1
         return end_s, self._keys[end_s] // LEASE_KEYS_MAX

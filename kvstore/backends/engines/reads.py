@@ -138,7 +138,7 @@ class Listing:
 
 
 def _entry(key: bytes, record: Record, with_value: bool, now_ms: int) -> Entry:
-    version = version_text(record.origin)
+    version = version_text(record.version)
     size = len(record.value or b"")
     value = record.value if with_value else None
     return Entry(key.decode(), version, size, record.content_type, value, expires_in_s(record, now_ms))

@@ -161,7 +161,7 @@ class Transaction:
     def _writes(self, key: bytes, record: Record, new_lease: int | None) -> Iterator[Write]:
         if record.fences != self._record(key).fences:
             yield Write(FENCES + key, msgspec.json.encode(record.fences))
-        if record.origin != PENDING:
+        if record.version != PENDING:
             return
         lease = new_lease or (self._cells[key].lease if record.expires_at_ms else 0)
         yield Write(key, record.value, lease)

@@ -174,8 +174,8 @@ def value_of(key: bytes, record: Record | None, level: Level, now_ms: int) -> va
     if level is Level.STRONG:
         receipt = _STRONG_RECEIPT
     else:
-        receipt = receipt_of(level, max(0, now_ms - unix_ms_of(record.origin)) / 1000)
-    version = version_text(record.origin)
+        receipt = receipt_of(level, max(0, now_ms - unix_ms_of(record.version)) / 1000)
+    version = version_text(record.version)
     left_s = expires_in_s(record, now_ms)
     return values.Value(key.decode(), record.value, version, record.content_type, left_s, receipt)
 
@@ -237,7 +237,7 @@ def page(file: Reading, prefix: bytes, after: bytes | None, limit: int, with_val
     entries = tuple(
         values.Entry(
             key.decode(),
-            version_text(record.origin),
+            version_text(record.version),
             size,
             record.content_type,
             record.value if with_values else None,

@@ -89,7 +89,7 @@ def _look(prefix: bytes, with_values: bool, mark: Mark, now_ms: int, file: Readi
         value = change.value if with_values else None
         if with_values and value is None and change.kind == "put":
             record = file.entry(change.key)
-            if record is None or record.value is None or record.origin != change.version:
+            if record is None or record.value is None or record.version != change.version:
                 continue  # a later change tells
             value = record.value
         events.append(Event(change.key.decode(), change.kind, version_text(change.version), value, _id_of(place)))

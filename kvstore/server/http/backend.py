@@ -40,7 +40,7 @@ class MemberView(msgspec.Struct, frozen=True):
     """A member as one node sees it."""
 
     name: str
-    slot: int
+    node_id: int = msgspec.field(name="slot")
     """Its number in the cluster: part of every ballot that it issues, never given twice."""
     http: str | None
     """HOST:PORT where applications reach it; None until it has told."""

@@ -12,7 +12,7 @@ from kvstore.cluster.membership.membership import Addresses, contradiction, foun
 from kvstore.cluster.membership.peer_history import PEERS, only_folders
 from kvstore.cluster.membership.topology import Topology, decode_topology, encode_topology
 from kvstore.cluster.node import CLOCK_CEILING
-from kvstore.cluster.rebalancing.epoch_metadata import SLOT, TOPOLOGY
+from kvstore.cluster.rebalancing.epoch_metadata import NODE_ID, TOPOLOGY
 from kvstore.cluster.recovery.startup_check import PLACE, RECOVERY, UNVERIFIED_FROM
 from kvstore.cluster.replica.hash_trees import HashTrees
 from kvstore.cluster.runtime.ballot_clock import RESERVE_MS
@@ -44,7 +44,7 @@ async def known_topology(
     if TOPOLOGY not in facts:
         return None
     known = decode_topology(facts[TOPOLOGY])
-    if SLOT in facts and int(facts[SLOT]) not in known.by_slot:
+    if NODE_ID in facts and int(facts[NODE_ID]) not in known.by_node_id:
         return known  # it has left
     if config.name not in known.by_name:
         raise FolderUnusable(f"{config.data} knows a cluster that {config.name} is no member of")
@@ -210,7 +210,7 @@ async def _keep_hints_for(topology: Topology, engine: Engine, batch: Batch) -> N
     while not is_complete:
         page = await engine.hints(number, HINTS_AT_ONCE, 1 << 24)
         for number, hint in page.hints.items():
-            targets = tuple(slot for slot in hint.targets if slot in topology.by_slot)
+            targets = tuple(node_id for node_id in hint.targets if node_id in topology.by_node_id)
             if not targets:
                 batch.drop_hints.add(number)
             elif targets != hint.targets:

@@ -37,7 +37,7 @@ class NodeView:
         self._transport = transport
         self._clock = transport.home.clock
         self._is_draining = is_draining
-        self.slot = cluster.slot
+        self.node_id = cluster.node_id
         self.node_name = config.name
         self.cluster_name = config.cluster_name
         self._met_by_s = float("inf")
@@ -67,7 +67,7 @@ class NodeView:
         cluster = self._cluster
         now_ms = cluster.ballots.now_ms()
         if abs(now_ms - self._offer_checked_ms) > OFFER_CHECK_MS:
-            protocols = [cluster.roster.protocols.get(slot, 0) for slot in self.topology.by_slot]
+            protocols = [cluster.roster.protocols.get(node_id, 0) for node_id in self.topology.by_node_id]
             is_clock_right = not cluster.fitness.bars & HealthFlag.BAD_CLOCK
             self._offers_ids = is_clock_right and min(protocols, default=0) >= REQUEST_LOG_PROTOCOL
             self._offer_checked_ms = now_ms if self._offers_ids else 0
@@ -76,36 +76,38 @@ class NodeView:
     @property
     def members(self) -> Sequence[MemberView]:
         """See ClusterView."""
-        return [self._view(slot) for slot in sorted(self.topology.by_slot)]
+        return [self._view(node_id) for node_id in sorted(self.topology.by_node_id)]
 
-    def _view(self, slot: int) -> MemberView:
-        member = self.topology.by_slot[slot]
-        identity = self._transport.home.identity() if slot == self.slot else self._transport.identities.get(slot)
+    def _view(self, node_id: int) -> MemberView:
+        member = self.topology.by_node_id[node_id]
+        identity = (
+            self._transport.home.identity() if node_id == self.node_id else self._transport.identities.get(node_id)
+        )
         return MemberView(
             name=member.name,
-            slot=slot,
+            node_id=node_id,
             http=identity.http if identity is not None else None,
             peer=member.peer,
             zone=member.zone,
-            state=self._state(slot),
+            state=self._state(node_id),
             incarnation=identity.folder if identity is not None else None,
-            unfit=self._unfit(slot),
-            protocol=self._cluster.roster.protocols.get(slot),
+            unfit=self._unfit(node_id),
+            protocol=self._cluster.roster.protocols.get(node_id),
         )
 
-    def _state(self, slot: int) -> MemberState:
-        if slot == self.slot:
+    def _state(self, node_id: int) -> MemberState:
+        if node_id == self.node_id:
             return "self"
-        if self._transport.is_alive(slot):
+        if self._transport.is_alive(node_id):
             return "alive"
-        return "suspect" if self._transport.is_connected(slot) else "down"
+        return "suspect" if self._transport.is_connected(node_id) else "down"
 
-    def _unfit(self, slot: int) -> tuple[str, ...]:
+    def _unfit(self, node_id: int) -> tuple[str, ...]:
         cluster = self._cluster
-        if slot == self.slot:
+        if node_id == self.node_id:
             return tuple(self._against_this_node())
-        seen = cluster.wall_watch.why_refuse(slot)
-        said = cluster.roster.bars.get(slot, HealthFlag(0)) & ~(HealthFlag.BAD_CLOCK if seen else HealthFlag(0))
+        seen = cluster.wall_watch.why_refuse(node_id)
+        said = cluster.roster.bars.get(node_id, HealthFlag(0)) & ~(HealthFlag.BAD_CLOCK if seen else HealthFlag(0))
         return (*(() if seen is None else (seen,)), *(WORDS[bar] for bar in said))
 
     def _against_this_node(self) -> list[str]:
@@ -121,9 +123,9 @@ class NodeView:
     def primary(self, partition: int) -> str:
         """See ClusterView."""
         topology = self._membership.topology
-        slots = topology.replica_slots[partition]
-        slot = self._cluster.roster.primary_of(slots)
-        return topology.by_slot[slots[0] if slot is None else slot].name
+        node_ids = topology.replica_ids[partition]
+        node_id = self._cluster.roster.primary_of(node_ids)
+        return topology.by_node_id[node_ids[0] if node_id is None else node_id].name
 
     @property
     def convergence(self) -> dict[str, object]:
@@ -160,7 +162,7 @@ class NodeView:
             waiting = ", ".join(self._membership.unheard)
             reasons.append(f"the first topology waits to hear in which zone these members stand: {waiting}")
         members = self._membership.topology.members
-        missing = [member.name for member in members if not self._transport.is_connected(member.slot)]
+        missing = [member.name for member in members if not self._transport.is_connected(member.node_id)]
         if missing and self._clock.monotonic_s() < self._met_by_s:
             reasons.append(f"this node has just started and meets its peers first: {', '.join(missing)}")
         if not self._cluster.is_majority_visible():

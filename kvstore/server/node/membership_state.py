@@ -11,7 +11,7 @@ from kvstore.cluster.link.tls import Tls
 from kvstore.cluster.membership.membership import FORMING, Membership
 from kvstore.cluster.membership.topology import Member, Topology, form
 from kvstore.cluster.protocol.messages import MOVING_PROTOCOL
-from kvstore.cluster.rebalancing.epoch_metadata import SLOT, facts_of, facts_of_admission
+from kvstore.cluster.rebalancing.epoch_metadata import NODE_ID, facts_of, facts_of_admission
 from kvstore.cluster.runtime.tasks import Tasks, settle
 from kvstore.server.config.node_config import NodeConfig
 from kvstore.server.node.cluster_identity import CLUSTER, MEMBER, known_topology
@@ -26,7 +26,7 @@ class Standing:
     """One node's, from find() on."""
 
     membership: Membership
-    slot: int
+    node_id: int
     is_founding: bool
     """Its folder is new, and it is one of the first members."""
     is_joining: bool
@@ -54,14 +54,14 @@ class Standing:
         config = self._config
         engine = self._engine
         if admitted_to is not None:
-            facts = facts_of_admission(admitted_to, admitted_to.by_name[config.name].slot)
+            facts = facts_of_admission(admitted_to, admitted_to.by_name[config.name].node_id)
             await engine.write(Batch(facts=self._ownership | facts))
         known = await known_topology(config, engine, place, now_ms, self._ask_members)
         self.is_joining = known is None and bool(config.join)
         self.is_founding = known is None and not config.join
         topology, unheard = self._first() if known is None else (known, set())
         self.membership = Membership(topology, unheard=unheard, on_formed=self._note)
-        self.slot = int(engine.facts.get(SLOT) or topology.by_name[config.name].slot)
+        self.node_id = int(engine.facts.get(NODE_ID) or topology.by_name[config.name].node_id)
         if known is None and not unheard:
             self._note(topology)
         if known is not None and config.join and len(known.members) == 1 and not known.is_changed:
@@ -116,7 +116,7 @@ class Standing:
     def is_member(self) -> bool:
         """As far as it knows. Its slot may be another's, if it was admitted by a majority that was given up since."""
         member = self.topology().by_name.get(self._config.name)
-        return not self.is_joining and member is not None and member.slot == self.slot
+        return not self.is_joining and member is not None and member.node_id == self.node_id
 
     def why_outside(self) -> str | None:
         """That it is no member, or soon none, in words."""
@@ -124,7 +124,7 @@ class Standing:
         if not self.is_member:
             how = "is no member of a cluster" if self.is_joining else "was removed from its cluster, and may be stopped"
             return f"this node {how}; {self._joining.state}"
-        return "this node is leaving its cluster" if topology.is_ending and self.slot in topology.leaving else None
+        return "this node is leaving its cluster" if topology.is_ending and self.node_id in topology.leaving else None
 
     def why_not_of(self, cluster: str) -> str | None:
         """Why it can't speak for the cluster with that id or name."""
@@ -136,11 +136,11 @@ class Standing:
 
     # -- when it changes ---------------------------------------------------------------------------------------
 
-    def keeps_slot_in(self, topology: Topology) -> bool:
+    def keeps_node_id_in(self, topology: Topology) -> bool:
         """Whether it is in its slot there, or was. Not so a new folder among copies, which have kept their slots: that
         takes it for its admission."""
         name = self._config.name
-        if self.topology().is_changed or topology.name_of(self.slot) == name:
+        if self.topology().is_changed or topology.name_of(self.node_id) == name:
             return True
         if topology.is_changed and name in topology.by_name:
             settle(self.admission, topology)
@@ -152,7 +152,7 @@ class Standing:
         self._note(topology)
 
     def _note(self, topology: Topology) -> None:
-        for fact in (self._ownership | facts_of(topology, self.slot)).items():
+        for fact in (self._ownership | facts_of(topology, self.node_id)).items():
             self._commits.set_fact(*fact)
         self._look()
 

@@ -111,11 +111,13 @@ class Measures:
 
     def _hints_waiting(self) -> Labelled:
         name_of = self._topology().name_of
-        return {(name_of(slot),): count for slot, count in self._cluster.hints.per_target().items()}
+        return {(name_of(node_id),): count for node_id, count in self._cluster.hints.per_target().items()}
 
     def _offsets(self) -> Labelled:
-        by_slot = self._topology().by_slot
-        return {(by_slot[slot].name,): offset_s for slot, offset_s in self._cluster.wall_watch.offsets_s().items()}
+        by_node_id = self._topology().by_node_id
+        return {
+            (by_node_id[node_id].name,): offset_s for node_id, offset_s in self._cluster.wall_watch.offsets_s().items()
+        }
 
 
 def register_health(metrics: Metrics, view: ClusterView, vitals: Vitals) -> None:

@@ -117,7 +117,7 @@ class Node:
         place = born_at(config.data / DATABASE_NAME)
         standing = self.standing = Standing(config, self._engine, self._commits, self._tasks, tls.get(PEER))
         await standing.find(place, self._clock.wall_ms(), self._admitted_to)
-        self.slot, self._membership, topology = standing.slot, standing.membership, standing.topology()
+        self.node_id, self._membership, topology = standing.node_id, standing.membership, standing.topology()
         home = Home(
             identity=standing.identity,
             secret=config.cluster_secret,
@@ -137,7 +137,7 @@ class Node:
         )
         self._transport = PeerTransport(home, self._tasks)
         self._cluster = ClusterNode(
-            slot=self.slot,
+            node_id=self.node_id,
             topology=standing.topology,
             engine=self._engine,
             commits=self._commits,
@@ -168,7 +168,7 @@ class Node:
         self._http.tell_stories(Stories(config, self._cluster.tracer))
         register_tls(self.metrics, tls)
         listen = config.peer_listen or config.peer
-        await self._transport.start(self._addresses.peer, listen.port, self.slot)
+        await self._transport.start(self._addresses.peer, listen.port, self.node_id)
         if standing.is_founding and len(topology.members) == 1:  # has it founded one before, which has grown since?
             await until(lambda: standing.topology().is_changed, 3 * FOUNDER_RETRY_S_MAX)
         if not standing.is_joining:
@@ -237,7 +237,7 @@ class Node:
     # -- membership --------------------------------------------------------------------------------------------
 
     def _learn(self, topology: Topology) -> None:
-        if self.standing.keeps_slot_in(topology):
+        if self.standing.keeps_node_id_in(topology):
             self._cluster.learn(topology)
 
     def _enter(self, topology: Topology) -> None:
@@ -267,7 +267,7 @@ class Node:
 
     def _why_refuse(self, name: str) -> str | None:
         member = self._membership.topology.by_name.get(name)
-        return None if member is None else self._cluster.why_refuse(member.slot)
+        return None if member is None else self._cluster.why_refuse(member.node_id)
 
     # -- Backend -----------------------------------------------------------------------------------------------
 
@@ -362,9 +362,9 @@ class Node:
 
     async def versions(self, key: bytes, timeout_s: float) -> Mapping[str, int | Unreachable | None]:
         """See Backend."""
-        by_slot = self._membership.topology.by_slot
+        by_node_id = self._membership.topology.by_node_id
         answers = await self._cluster.versions(key, timeout_s)
-        return {by_slot[slot].name: version_of(answer) for slot, answer in answers.items()}
+        return {by_node_id[node_id].name: version_of(answer) for node_id, answer in answers.items()}
 
     async def stats(self) -> Report:
         """See Backend."""

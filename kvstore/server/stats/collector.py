@@ -19,15 +19,15 @@ ANSWER_S = 1.5
 
 async def survey(node: str, members: Sequence[Member], context: ProtocolContext) -> Report:
     """What this node finds within ANSWER_S."""
-    answers = await asyncio.gather(*(_ask(member.slot, context) for member in members))
+    answers = await asyncio.gather(*(_ask(member.node_id, context) for member in members))
     found = [MemberStats(member.name, member.zone, *told) for member, told in zip(members, answers, strict=True)]
     return Report(node, found, judge(found))
 
 
-async def _ask(slot: int, context: ProtocolContext) -> tuple[State, Figures | None]:
-    if (protocol := context.peer_health.protocols.get(slot, 0)) < INSPECTING_PROTOCOL:
-        return "older" if protocol and context.transport.is_alive(slot) else "down", None
-    match await ask(context.transport, slot, AskStats(), ANSWER_S):
+async def _ask(node_id: int, context: ProtocolContext) -> tuple[State, Figures | None]:
+    if (protocol := context.peer_health.protocols.get(node_id, 0)) < INSPECTING_PROTOCOL:
+        return "older" if protocol and context.transport.is_alive(node_id) else "down", None
+    match await ask(context.transport, node_id, AskStats(), ANSWER_S):
         case Stats(figures):
             return "ok", figures
         case NoReply(sent):

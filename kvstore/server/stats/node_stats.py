@@ -88,14 +88,14 @@ class Vitals:
             if self._now_s() - self._counts[-1].at_s >= 1:
                 self._counts.append(self._count())
 
-    def heard(self, slot: int, round_trip_s: float) -> None:
+    def heard(self, node_id: int, round_trip_s: float) -> None:
         """A peer has answered a heartbeat."""
-        self._round_trips[slot].add(round_trip_s)
+        self._round_trips[node_id].add(round_trip_s)
 
     def round_trips(self) -> dict[str, Times]:
         """By name, of the peers that have answered lately."""
         members = self._topology().members
-        return {member.name: times for member in members if (times := self._round_trips[member.slot].times())}
+        return {member.name: times for member in members if (times := self._round_trips[member.node_id].times())}
 
     async def figures(self) -> Figures:
         """As they are now; takes PROBING_S at most."""

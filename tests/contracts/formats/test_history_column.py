@@ -16,7 +16,7 @@ from kvstore.storage.sqlite.data_directory import DATABASE_NAME
 from kvstore.storage.sqlite.engine import SqliteEngine
 
 PLAIN = Record(9, 8, False, b"value")
-TOUCHED = Record(9, 8, False, b"value", lineage=Lineage(value_origin=5, root_origin=3))
+TOUCHED = Record(9, 8, False, b"value", lineage=Lineage(value_version=5, root_version=3))
 PINNED = bytes.fromhex("920992050354ae27d1")
 
 

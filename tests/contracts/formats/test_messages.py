@@ -25,7 +25,7 @@ REQUESTS = [
     Heartbeat(1, 2, 3, 4, "folder", 6, protocol=5),
     UnderEpoch(epoch=6, request=Read(b"k", True)),
     OnTopology(Prepare(b"7", 8)),
-    moving.HandOver(slot=1),
+    moving.HandOver(node_id=1),
     moving.Survey(partition=1, after=(2, b"k"), limit=3),
     moving.Fetch(partition=1, keys=[b"k"], bytes_max=2),
     moving.RaiseMarks(partition=1, floor=2, promise=3),

@@ -22,8 +22,8 @@ from kvstore.storage.record import Record
 
 OLD = Record(2, 1, False, b"old", "t")
 NEW = Record(3, 3, False, b"new", "t")
-ATTEMPT = intents.Attempt(register=b"r", number=1, slot=2, began_ms=3)
-EDITED = operations.Edited(origin=1, size=2, expires_at_ms=3, returned_value=OLD, replicas=("n1",))
+ATTEMPT = intents.Attempt(register=b"r", number=1, node_id=2, began_ms=3)
+EDITED = operations.Edited(version=1, size=2, expires_at_ms=3, returned_value=OLD, replicas=("n1",))
 UNSUITABLE = operations.InvalidValue(reason="out-of-range", version=1, number="2")
 VERDICT = intents.TxnOutcome(number=1, versions={b"k": 3}, fingerprint=b"f", answer=intents.Applied([EDITED]))
 ACTIONS = (

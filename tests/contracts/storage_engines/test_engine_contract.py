@@ -32,7 +32,7 @@ def test_everything_written_is_read_back_whole_after_a_restart(
     kept: dict[bytes, Record],
 ) -> None:
     async def body(folders: Folders) -> None:
-        aside = {(key, record.origin): record for key, record in kept.items()}
+        aside = {(key, record.version): record for key, record in kept.items()}
         engine = await folders.opened()
         await engine.write(Batch(written, aside))
         assert written == await engine.load(list(written))

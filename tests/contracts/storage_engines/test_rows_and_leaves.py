@@ -24,7 +24,7 @@ def listed(written: dict[bytes, ReplicaState], first: int = 0, behind: int = SPA
             deleted = state.record is not None and state.record.value is None
             expires_at_ms = state.record.expires_at_ms if state.record is not None else 0
             fences = digest_of(state.record.fences) if state.record is not None else 0
-            rows.append(Row(key, state.promised, state.ballot, state.origin, deleted, expires_at_ms, fences))
+            rows.append(Row(key, state.promised, state.ballot, state.version, deleted, expires_at_ms, fences))
     return rows
 
 

@@ -24,7 +24,7 @@ def metric(client: Client, name: str) -> float | None:
 
 def versions(cluster: ClusterHarness, name: str) -> dict[str, str]:
     """The version of each key on that node's disk."""
-    return {key.decode(): f"{origin:016x}" for key, origin, _ in dump(cluster.data(name))}
+    return {key.decode(): f"{version:016x}" for key, version, _ in dump(cluster.data(name))}
 
 
 def sees_dead(client: Client, *names: str) -> None:

@@ -24,8 +24,8 @@ PEER = 1
 def roster_after_restart(reported: int | None) -> PeerHealth:
     """Return the roster of node 0. All peers were current, and then one has restarted and reported this version."""
     roster = PeerHealth(lambda _: True, 0, NodeHealth())
-    for slot in (PEER, 2):
-        roster.note_protocol(slot, REQUEST_LOG_PROTOCOL)
+    for node_id in (PEER, 2):
+        roster.note_protocol(node_id, REQUEST_LOG_PROTOCOL)
     roster.note_restart(PEER)
     if reported is not None:
         roster.note_protocol(PEER, reported)
@@ -38,11 +38,11 @@ async def test_a_request_id_is_forwarded_only_to_a_process_that_has_reported_sup
     clock = SystemClock()
     sent_to = []
     passed_over = []
-    transport = SimpleNamespace(send=lambda slot, *_: sent_to.append(slot))
+    transport = SimpleNamespace(send=lambda node_id, *_: sent_to.append(node_id))
     ballots = BallotClock(clock, 0, 0, lambda _, done: done())
     context = ProtocolContext(transport, ballots, clock, Random(0), roster_after_restart(reported))
     batch = batch_of_one(b"k", Put(b"v", "", request=request_id), 2, clock.monotonic_s() + 60, lambda _: None)
-    Forwarding(context, batch, (0,), lambda batch, places, slots: passed_over.extend(slots)).send(PEER, ())
+    Forwarding(context, batch, (0,), lambda batch, places, node_ids: passed_over.extend(node_ids)).send(PEER, ())
     is_safe = request_id is None or reported == REQUEST_LOG_PROTOCOL
     assert (sent_to, passed_over) == (([PEER], []) if is_safe else ([], [PEER]))
 

@@ -49,8 +49,8 @@ class Locker:
         return await self.cluster.nodes[at].locks.acquire(lock, wish, wait_s, timeout_s, self.connection)
 
 
-def lock_led_by(cluster: Cluster, slot: int) -> str:
+def lock_led_by(cluster: Cluster, node_id: int) -> str:
     """A lock whose keeper is that node while all are well."""
     return next(
-        name for name in map("lock-{}".format, count()) if cluster.topology.replicas_of(lock_key(name))[0] == slot
+        name for name in map("lock-{}".format, count()) if cluster.topology.replicas_of(lock_key(name))[0] == node_id
     )

@@ -91,16 +91,16 @@ async def run_schedule(seed: int) -> None:
         kinds = (LockAcquire, LockStep, LockWaiting, LockConfirm, LockOffer, LockMuster, Prepare, Accept)
         while loop.time() < ends_s:
             await asyncio.sleep(chance.random() * 4)
-            slot = chance.randrange(3)
+            node_id = chance.randrange(3)
             what = chance.randrange(4)
             if what == 0:
-                cluster.network.cut_off(slot)
+                cluster.network.cut_off(node_id)
                 await asyncio.sleep(chance.random() * 5)
-                cluster.network.rejoin(slot)
+                cluster.network.rejoin(node_id)
             else:
                 fate = chance.choice((Fate.LOST, Fate.ANSWER_LOST, Fate.SILENT, Fate.DELIVERED))
                 late_s = chance.random() * 3
-                cluster.network.treat(fate, *chance.sample(kinds, 3), target=slot, answer_after_s=late_s)
+                cluster.network.treat(fate, *chance.sample(kinds, 3), target=node_id, answer_after_s=late_s)
                 await asyncio.sleep(chance.random() * 2)
                 cluster.network.heal()
 

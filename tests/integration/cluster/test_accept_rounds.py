@@ -37,8 +37,8 @@ Answer = TypeVar("Answer")
 
 def keys_of(cluster: Cluster, count: int) -> list[bytes]:
     """Keys that node 0 leads, all with the same replicas: their writes can go together."""
-    slots = cluster.topology.replicas_of(cluster.key_led_by(0))
-    return [key for key in MANY_KEYS if cluster.topology.replicas_of(key) == slots][:count]
+    node_ids = cluster.topology.replicas_of(cluster.key_led_by(0))
+    return [key for key in MANY_KEYS if cluster.topology.replicas_of(key) == node_ids][:count]
 
 
 async def prepared(count: int) -> tuple[Cluster, list[bytes]]:
@@ -87,7 +87,7 @@ async def test_writes_of_one_turn_are_one_message_to_each_replica() -> None:
     said = watch(cluster)
     outcomes = await put_all(cluster, keys, b"after")
     assert kinds(said) == [(1, AcceptMany), (2, AcceptMany)]
-    sent = {accept.key: accept.record.origin for accept in accepts(said)}
+    sent = {accept.key: accept.record.version for accept in accepts(said)}
     assert versions(outcomes) == [sent[key] for key in keys]
     assert len(set(sent.values())) == 20
     assert all(isinstance(outcome, Written) and outcome.acks == 2 for outcome in outcomes)
@@ -98,7 +98,7 @@ async def test_writes_of_one_turn_are_one_message_to_each_replica() -> None:
 async def test_replicas_share_a_round_in_whatever_order_they_are_preferred() -> None:
     cluster = await form_cluster(partitions=64)
     by_order = {cluster.topology.replicas_of(key): key for key in MANY_KEYS}
-    keys = [key for slots, key in by_order.items() if slots[0] == 0]
+    keys = [key for node_ids, key in by_order.items() if node_ids[0] == 0]
     assert len(keys) == 2
     await put_all(cluster, keys, b"before", needed=3)
     said = watch(cluster)
@@ -148,8 +148,8 @@ async def test_a_write_to_all_replicas_says_how_many_have_it_when_one_is_silent(
         cluster.put(0, keys[0], b"after", needed=3, timeout_s=1), cluster.put(0, keys[1], b"after", timeout_s=1)
     )
     assert isinstance(two_of_them, Written)
-    origin = next(accept.record.origin for accept in accepts(said) if accept.key == keys[0])
-    assert all_of_them == Unknown(3, 2, ("n0", "n1"), origin)
+    version = next(accept.record.version for accept in accepts(said) if accept.key == keys[0])
+    assert all_of_them == Unknown(3, 2, ("n0", "n1"), version)
 
 
 # -- what replicas leave out -------------------------------------------------------------------------------------
@@ -208,8 +208,8 @@ async def test_what_leaves_memory_before_a_round_is_decided_gets_to_disk_all_the
 
 async def test_no_replica_says_taken_before_it_is_on_its_disk() -> None:
     cluster, keys = await prepared(4)
-    for slot in (1, 2):
-        cluster.nodes[slot].disk.clear()
+    for node_id in (1, 2):
+        cluster.nodes[node_id].disk.clear()
     writes = [asyncio.create_task(cluster.put(0, key, b"after")) for key in keys]
     await asyncio.sleep(1)
     assert not any(write.done() for write in writes)
@@ -345,12 +345,12 @@ async def test_too_few_replicas_when_its_turn_comes_is_not_applied() -> None:
     await asyncio.sleep(0)
     second = asyncio.create_task(cluster.put(0, keys[0], b"second", timeout_s=3))
     await asyncio.sleep(0.5)
-    for slot in (1, 2):
-        cluster.network.cut_off(slot)
+    for node_id in (1, 2):
+        cluster.network.cut_off(node_id)
     assert isinstance(await first, Unknown)
     assert await second == Unavailable(2, 1, ("n0",))
-    for slot in (1, 2):
-        cluster.network.rejoin(slot)
+    for node_id in (1, 2):
+        cluster.network.rejoin(node_id)
     cluster.network.heal()
     versions([await cluster.put(0, keys[0], b"third")])
 

@@ -51,15 +51,15 @@ def new_record(cluster: Cluster, value: bytes | None = b"new", *, weak: bool = F
     return Record(ballot, ballot, weak, value)
 
 
-async def plant(cluster: Cluster, key: bytes, record: Record, slots: Iterable[int]) -> None:
+async def plant(cluster: Cluster, key: bytes, record: Record, node_ids: Iterable[int]) -> None:
     """Only these replicas have heard of the record."""
-    for slot in slots:
-        await cluster.ask(slot, Accept(key, record, NONE))
+    for node_id in node_ids:
+        await cluster.ask(node_id, Accept(key, record, NONE))
 
 
 def held(cluster: Cluster, key: bytes) -> list[Record | None]:
     """What the replicas of the key have on disk."""
-    states = [cluster.nodes[slot].engine.folder.states.get(key) for slot in cluster.topology.replicas_of(key)]
+    states = [cluster.nodes[node_id].engine.folder.states.get(key) for node_id in cluster.topology.replicas_of(key)]
     return [state.record if state is not None else None for state in states]
 
 
@@ -67,7 +67,7 @@ def all_hold(cluster: Cluster, records: dict[bytes, Record]) -> bool:
     """Whether all replicas hold these writes; under whatever ballots, but the same ones."""
     for key, record in records.items():
         found = held(cluster, key)
-        if any(one is None or one.origin != record.origin or one.value != record.value for one in found):
+        if any(one is None or one.version != record.version or one.value != record.value for one in found):
             return False
         if len({one.ballot for one in found if one is not None}) > 1:
             return False
@@ -130,7 +130,7 @@ async def test_what_a_comparison_of_many_keys_moves() -> None:
         base.states[key] = ReplicaState(number, Record(number, number, False, b"value"))
         leaf, total = trees.exchange(hash_of(key), 0, digest(key, number))
         base.leaves[leaf] = total
-    folders = {slot: MemoryFolder(states=dict(base.states), leaves=dict(base.leaves)) for slot in range(2)}
+    folders = {node_id: MemoryFolder(states=dict(base.states), leaves=dict(base.leaves)) for node_id in range(2)}
     cluster = await form_cluster(2, partitions=64, anti_entropy_interval_s=INTERVAL_S, folders=folders)
     for node in cluster.nodes:
         index(node, keys)
@@ -158,7 +158,9 @@ def index(node: Node, keys: Iterable[bytes]) -> None:
         found = places[start : bisect_left(places, (behind, b""))]
         states = [(key, node.engine.folder.states[key]) for _, key in found[:limit]]
         page = [
-            Row(key, state.promised, state.ballot, state.origin, state.record is not None and not state.record.value, 0)
+            Row(
+                key, state.promised, state.ballot, state.version, state.record is not None and not state.record.value, 0
+            )
             for key, state in states
         ]
         return RowPage(page, len(found) <= limit)
@@ -195,9 +197,9 @@ async def test_a_key_that_differs_on_all_three() -> None:
     cluster = await form()
     newest: dict[bytes, Record] = {}
     for number, key in enumerate(MANY_KEYS[:30]):
-        for slot in (number, number + 1, number + 2):
-            newest[key] = new_record(cluster, b"at-%d" % slot, weak=number % 2 == 0)
-            await plant(cluster, key, newest[key], [slot % 3])
+        for node_id in (number, number + 1, number + 2):
+            newest[key] = new_record(cluster, b"at-%d" % node_id, weak=number % 2 == 0)
+            await plant(cluster, key, newest[key], [node_id % 3])
     await until(partial(all_hold, cluster, newest), 30)
 
 
@@ -235,9 +237,9 @@ async def test_a_weak_record_gives_way_to_a_strong_proposer_that_is_at_work() ->
     assert totals(cluster, "keys_cleared") == 1
 
 
-def promise_soon(cluster: Cluster, slot: int, below: Record) -> None:
+def promise_soon(cluster: Cluster, node_id: int, below: Record) -> None:
     """Between the two looks that replica promises another ballot, which the record is above all the same."""
-    node = cluster.nodes[slot]
+    node = cluster.nodes[node_id]
     state = node.replica.peek(b"key")
     assert state is not None
     prepare = Prepare(b"key", state.promised + 1)
@@ -269,8 +271,8 @@ async def test_a_weak_record_behind_a_promise_is_merged_before_the_key_is_settle
     await cluster.put(1, key, b"old", needed=3)
     record = new_record(cluster, weak=True)
     await plant(cluster, key, record, [0])
-    for slot in (1, 2):
-        await cluster.ask(slot, Prepare(key, new_record(cluster).ballot))
+    for node_id in (1, 2):
+        await cluster.ask(node_id, Prepare(key, new_record(cluster).ballot))
     said = watch(cluster)
     await until(partial(all_hold, cluster, {key: record}), 20)
     changes = [request.change for source, _, request in said if isinstance(request, Forward) and source == 0]
@@ -284,8 +286,8 @@ async def test_five_nodes_of_which_three_hold_each_key() -> None:
         records[key] = new_record(cluster, weak=number % 3 == 0)
         await plant(cluster, key, records[key], [cluster.topology.replicas_of(key)[number % 3]])
     await until(partial(all_hold, cluster, records), 30)
-    for slot, node in enumerate(cluster.nodes):
-        assert all(slot in cluster.topology.replicas_of(key) for key in node.engine.folder.states)
+    for node_id, node in enumerate(cluster.nodes):
+        assert all(node_id in cluster.topology.replicas_of(key) for key in node.engine.folder.states)
 
 
 async def test_more_differences_than_fit_a_reply_or_a_batch(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -389,7 +391,7 @@ async def test_a_peer_that_becomes_unfit_in_the_middle_is_asked_no_more() -> Non
         await plant(cluster, key, new_record(cluster), [2])
     for node in cluster.nodes[:2]:
         told = partial(node.roster.told, 2, HealthFlag.RECOVERING)
-        cluster.network.treat(Fate.DELIVERED, Read, source=node.slot, target=2, then=told)
+        cluster.network.treat(Fate.DELIVERED, Read, source=node.node_id, target=2, then=told)
     said = watch(cluster)
     await until(lambda: kinds(said, Read), 20)
     await asyncio.sleep(0.1)
@@ -411,7 +413,7 @@ async def test_an_answer_that_never_comes_ends_nothing() -> None:
 
 def places(cluster: Cluster, key: bytes) -> list[int]:
     """Where the nodes 0 and 1 stand among the replicas of a key."""
-    return [cluster.topology.replicas_of(key).index(slot) for slot in (0, 1)]
+    return [cluster.topology.replicas_of(key).index(node_id) for node_id in (0, 1)]
 
 
 @pytest.mark.parametrize("newer", [0, 1])
@@ -423,7 +425,7 @@ async def test_one_direction_of_a_link_is_enough(newer: int) -> None:
     cluster.network.treat(Fate.UNSENT, target=2)
     record = new_record(cluster)
     await plant(cluster, b"key", record, [newer])
-    own, peer = (cluster.topology.replicas_of(b"key").index(slot) for slot in (0, 1))
+    own, peer = (cluster.topology.replicas_of(b"key").index(node_id) for node_id in (0, 1))
     await until(lambda: held(cluster, b"key")[own] == held(cluster, b"key")[peer] == record, 60)
 
 
@@ -518,10 +520,10 @@ async def test_what_arrives_between_the_two_looks_needs_no_help(late: int) -> No
     assert (totals(cluster, "keys_differed"), kinds(said, Accept)) == (0, {})
 
 
-def arrive_soon(cluster: Cluster, slot: int, record: Record) -> None:
+def arrive_soon(cluster: Cluster, node_id: int, record: Record) -> None:
     accept = Accept(b"key", record, NONE)
     asyncio.get_running_loop().call_later(
-        reconciler.SECOND_LOOK_S / 2, cluster.nodes[slot].on_request, accept, 0, lambda _, reply: None, 0
+        reconciler.SECOND_LOOK_S / 2, cluster.nodes[node_id].on_request, accept, 0, lambda _, reply: None, 0
     )
 
 
@@ -582,11 +584,11 @@ async def test_what_a_floor_covers_is_not_sent_and_the_lower_floor_rises(behind:
     await asyncio.sleep(0.1)
     said = watch(cluster)
     cluster.nodes[behind].replica.gates.seal(partition, tombstone.ballot)  # it had confirmed, as all had
-    for slot in {0, 1, 2} - {behind}:
-        gone, ticket = await cluster.nodes[slot].replica.partitions.purge(
+    for node_id in {0, 1, 2} - {behind}:
+        gone, ticket = await cluster.nodes[node_id].replica.partitions.purge(
             partition, tombstone.ballot, unix_ms_of(tombstone.ballot)
         )
-        await cluster.nodes[slot].commits.wait(ticket)
+        await cluster.nodes[node_id].commits.wait(ticket)
         assert gone == 1
     await until(lambda: held(cluster, b"key") == [None, None, None], 20)
     assert all(node.marks.floors.get(partition) == tombstone.ballot for node in cluster.nodes)
@@ -604,8 +606,8 @@ async def test_a_tombstone_that_can_t_go_yet_does_not_rise_from_the_dead(behind:
     await plant(cluster, b"key", tombstone, [0, 1, 2])
     await cluster.ask(behind, Prepare(b"key", new_record(cluster).ballot))
     partition = cluster.nodes[0].trees.partition_of(b"key")
-    for slot in {0, 1, 2} - {behind}:
-        await cluster.nodes[slot].replica.partitions.purge(partition, tombstone.ballot, unix_ms_of(tombstone.ballot))
+    for node_id in {0, 1, 2} - {behind}:
+        await cluster.nodes[node_id].replica.partitions.purge(partition, tombstone.ballot, unix_ms_of(tombstone.ballot))
     said = watch(cluster)
     await asyncio.sleep(3 * ROUNDS_S)
     assert held(cluster, b"key").count(None) == 2
@@ -621,8 +623,8 @@ async def test_a_tombstone_that_can_t_go_yet_does_not_rise_from_the_dead(behind:
 async def test_a_partition_is_repaired_when_asked() -> None:
     cluster = await form_cluster()
     keys = [key for key in MANY_KEYS if cluster.nodes[0].trees.partition_of(key) == 3][:12]
-    asked = cluster.topology.replica_slots[3][0]
-    other, third = (slot for slot in range(3) if slot != asked)
+    asked = cluster.topology.replica_ids[3][0]
+    other, third = (node_id for node_id in range(3) if node_id != asked)
     records = {key: new_record(cluster) for key in keys}
     for number, key in enumerate(keys):
         await plant(cluster, key, records[key], [asked] if number < 4 else [other] if number < 9 else [other, third])
@@ -642,10 +644,10 @@ async def test_a_repair_says_whom_it_could_not_ask_and_what_is_left() -> None:
     cluster = await form_cluster()
     record = new_record(cluster)
     partition = cluster.nodes[0].trees.partition_of(b"key")
-    await plant(cluster, b"key", record, [cluster.topology.replica_slots[partition][0]])
-    away = cluster.topology.replica_slots[partition][2]
+    await plant(cluster, b"key", record, [cluster.topology.replica_ids[partition][0]])
+    away = cluster.topology.replica_ids[partition][2]
     cluster.network.cut_off(away)
-    report = await cluster.nodes[cluster.topology.replica_slots[partition][1]].repair(partition, 60)
+    report = await cluster.nodes[cluster.topology.replica_ids[partition][1]].repair(partition, 60)
     assert isinstance(report, PartitionRepaired)
     assert (report.sent, report.left, report.unreachable) == (1, 0, [away])
     cluster.network.heal()
@@ -658,7 +660,7 @@ async def test_a_repair_says_whom_it_could_not_ask_and_what_is_left() -> None:
 async def test_a_repair_ends_with_its_budget() -> None:
     cluster = await form_cluster()
     partition = cluster.nodes[0].trees.partition_of(b"key")
-    asked = cluster.topology.replica_slots[partition][0]
+    asked = cluster.topology.replica_ids[partition][0]
     await plant(cluster, b"key", new_record(cluster), [asked])
     began_s = asyncio.get_running_loop().time()
     report = await answer_of(cluster.nodes[asked], RepairPartition(partition, 500))
@@ -671,17 +673,17 @@ async def test_a_repair_ends_with_its_budget() -> None:
 
 async def test_a_repair_says_why_there_is_none() -> None:
     cluster = await form_cluster(4)
-    without = next(number for number, slots in enumerate(cluster.topology.replica_slots) if 3 not in slots)
+    without = next(number for number, node_ids in enumerate(cluster.topology.replica_ids) if 3 not in node_ids)
     refused = await answer_of(cluster.nodes[3], RepairPartition(without, 1000))
     assert isinstance(refused, Unhealthy)
     assert "holds no replica" in refused.reason
-    first = cluster.topology.replica_slots[without][0]
+    first = cluster.topology.replica_ids[without][0]
     cluster.network.treat(Fate.LOST, RepairPartition, target=first)
     assert "was lost" in str(await cluster.nodes[3].repair(without, 5))
     cluster.network.treat(Fate.SILENT, RepairPartition, target=first)
     assert "in time" in str(await cluster.nodes[3].repair(without, 5))
-    for slot in cluster.topology.replica_slots[without]:
-        cluster.network.cut_off(slot)
+    for node_id in cluster.topology.replica_ids[without]:
+        cluster.network.cut_off(node_id)
     assert "no replica" in str(await cluster.nodes[3].repair(without, 5))
 
 
@@ -786,8 +788,8 @@ async def test_a_leaf_whose_sum_is_wrong_is_summed_up_anew() -> None:
     await cluster.put(0, b"key", b"value", needed=3)
     leaf = cluster.nodes[0].trees.leaf_of(b"key")
     right = cluster.nodes[0].trees.sum_of(leaf)
-    for slot in (0, 2):
-        cluster.nodes[slot].trees.set_sum(leaf, 12345 + slot)
+    for node_id in (0, 2):
+        cluster.nodes[node_id].trees.set_sum(leaf, 12345 + node_id)
     await until(lambda: all(node.trees.sum_of(leaf) == right for node in cluster.nodes), 20)
     await asyncio.sleep(0.1)
     assert all(node.engine.folder.leaves[leaf] == right for node in cluster.nodes)

@@ -122,8 +122,8 @@ async def test_a_key_with_fences_goes_its_own_way_and_keeps_them() -> None:
     cluster, keys = await led_by_node_0()
     ballot = cluster.nodes[1].ballots.tick()
     fenced = Record(ballot, ballot, False, b"there", fences={"a lock": 7})
-    for slot in (1, 2):
-        await cluster.ask(slot, Accept(keys[3], fenced, NONE))
+    for node_id in (1, 2):
+        await cluster.ask(node_id, Accept(keys[3], fenced, NONE))
     said = watch(cluster)
     outcomes = await put(cluster, keys, b"first")
     assert all(isinstance(outcome, Written) for outcome in outcomes.values())
@@ -183,11 +183,11 @@ async def test_a_slow_replica_holds_on_to_nothing_of_a_batch_that_has_ended() ->
     rounds = []
     send = transport.send
 
-    def keep(slot: int, request: Request, on_answer: OnAnswer) -> None:
-        if slot == 2 and isinstance(request, AcceptMany):
+    def keep(node_id: int, request: Request, on_answer: OnAnswer) -> None:
+        if node_id == 2 and isinstance(request, AcceptMany):
             rounds.append(on_answer.__self__)  # type: ignore[attr-defined]
         else:
-            send(slot, request, on_answer)
+            send(node_id, request, on_answer)
 
     transport.send = keep  # type: ignore[method-assign]
     assert len(await put(cluster, keys, b"new")) == COUNT
@@ -286,7 +286,7 @@ def overhear_writes(cluster: Cluster) -> set[tuple[bytes, bytes | None]]:
             alone = [request] if isinstance(request, Accept) else []
             for accept in request.accepts if isinstance(request, AcceptMany) else alone:
                 record = accept.record
-                write = record.origin, record.value
+                write = record.version, record.value
                 assert borne.setdefault((accept.key, record.ballot), write) == write, "one ballot, two writes"
                 written.add((accept.key, record.value))
             on_request(request, age_ms, respond, token)

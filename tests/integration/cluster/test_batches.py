@@ -93,15 +93,15 @@ def handed_over(said: Said) -> list[tuple[int, list[bytes]]]:
     return [(target, [key for key, _ in asked.puts]) for target, asked in said if isinstance(asked, ForwardMany)]
 
 
-def led_by(cluster: Cluster, slot: int, keys: list[bytes] = KEYS) -> list[bytes]:
-    return [key for key in keys if cluster.topology.replicas_of(key)[0] == slot]
+def led_by(cluster: Cluster, node_id: int, keys: list[bytes] = KEYS) -> list[bytes]:
+    return [key for key in keys if cluster.topology.replicas_of(key)[0] == node_id]
 
 
 async def test_what_has_one_primary_goes_to_it_together() -> None:
     cluster = await form_cluster()
     said = watch(cluster)
     outcomes = await put(cluster, 0, KEYS)
-    assert sorted(handed_over(said)) == [(slot, led_by(cluster, slot)) for slot in (1, 2)]
+    assert sorted(handed_over(said)) == [(node_id, led_by(cluster, node_id)) for node_id in (1, 2)]
     assert not [asked for _, asked in said if isinstance(asked, Forward)]
     assert cluster.nodes[0].coordinator.forwarded == len(led_by(cluster, 1)) + len(led_by(cluster, 2))
     versions = [outcome.version for outcome in outcomes if isinstance(outcome, Written)]
@@ -111,7 +111,7 @@ async def test_what_has_one_primary_goes_to_it_together() -> None:
         assert isinstance(found, Found)
         assert found.record is not None
         assert isinstance(outcome, Written)
-        assert (found.record.value, found.record.origin) == (b"new", outcome.version)
+        assert (found.record.value, found.record.version) == (b"new", outcome.version)
 
 
 async def test_each_has_its_own_outcome() -> None:
@@ -224,7 +224,7 @@ async def test_a_callback_that_fails_keeps_nobody_from_hearing() -> None:
 
 
 async def ask(
-    cluster: Cluster, slot: int, puts: list[tuple[bytes, Put]], budget_ms: int, age_ms: int = 0
+    cluster: Cluster, node_id: int, puts: list[tuple[bytes, Put]], budget_ms: int, age_ms: int = 0
 ) -> list[PeerReply]:
     """What that node replies, until it says that there is no more."""
     replies: list[PeerReply] = []
@@ -236,7 +236,7 @@ async def ask(
         if not has_more(reply):
             answered.set_result(None)
 
-    cluster.nodes[slot].on_request(ForwardMany(puts, 2, budget_ms), age_ms, respond, 10)
+    cluster.nodes[node_id].on_request(ForwardMany(puts, 2, budget_ms), age_ms, respond, 10)
     await answered
     return replies
 
@@ -309,8 +309,8 @@ async def test_two_puts_of_one_key_take_turns() -> None:
 
 def hang(cluster: Cluster, key: bytes) -> None:
     """Two of its replicas take part in nothing for it."""
-    for slot in (1, 2):
-        cluster.nodes[slot].replica.states.exclude(key, "damaged")
+    for node_id in (1, 2):
+        cluster.nodes[node_id].replica.states.exclude(key, "damaged")
 
 
 async def test_one_that_hangs_holds_up_none_of_the_others() -> None:
@@ -344,8 +344,8 @@ ROOM = SimpleNamespace(reads=None, writes=None, is_in_time=lambda *_: True)
 async def test_a_batch_goes_on_while_some_of_it_hang() -> None:
     """So many hung with them that nothing more of the batch was begun."""
     cluster = await form_cluster()
-    for slot in (1, 2):
-        hang(cluster, led_by(cluster, slot, MANY_KEYS[:100])[0])
+    for node_id in (1, 2):
+        hang(cluster, led_by(cluster, node_id, MANY_KEYS[:100])[0])
     body = {"operations": [{"op": "put", "key": key.decode(), "value": "new"} for key in MANY_KEYS]}
     service = SimpleNamespace(
         backend=cluster.nodes[0], value_bytes_max=1 << 20, view=ThreeNodes(), overload=ROOM, access=None

@@ -35,7 +35,7 @@ class Counter:
         assert isinstance(found, Found)
         assert found.record is not None
         assert found.record.value is not None
-        return int(found.record.value), found.record.origin
+        return int(found.record.value), found.record.version
 
     async def count(self, until_s: float) -> None:
         now_s = asyncio.get_running_loop().time

@@ -26,7 +26,7 @@ from kvstore.cluster.model.requests import (
 )
 from kvstore.cluster.protocol.messages import AcceptMany, Change, Read, Request
 from kvstore.cluster.runtime.ballot_clock import ballot_below
-from kvstore.storage.ballot import slot_of
+from kvstore.storage.ballot import node_id_of
 from tests.support.in_process_cluster import MANY_KEYS, TURN_S, Cluster, Fate, Rule, form_cluster
 from tests.support.message_recorder import accepts, watch
 
@@ -84,7 +84,7 @@ async def test_each_has_a_version_of_its_own_in_the_order_they_came() -> None:
         of_others = versions(await asyncio.gather(*beside))
         assert not seen & {*found, *of_others}
         seen |= {*found, *of_others}
-        assert {slot_of(version) for version in found} == {slot_of(last)}
+        assert {node_id_of(version) for version in found} == {node_id_of(last)}
     assert len(seen) == 4 * (100 + 60)
 
 

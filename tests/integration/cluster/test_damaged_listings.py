@@ -19,18 +19,18 @@ SCRUBBED_S = 70.0
 LEVELS = list(Level)
 
 
-async def with_damage(*slots: int) -> Cluster:
+async def with_damage(*node_ids: int) -> Cluster:
     """Some of each of these nodes' records have rotted and were removed, and no round can make them whole just now."""
     cluster = await form_cluster()
     for key in KEYS:
         assert isinstance(await cluster.put(0, key, b"value of " + key, needed=3), Written)
-    for slot in slots:
-        cluster.network.treat(Fate.SILENT, Prepare, source=slot)
+    for node_id in node_ids:
+        cluster.network.treat(Fate.SILENT, Prepare, source=node_id)
         for key in DAMAGED:
-            cluster.nodes[slot].engine.damage(key, "its checksum is wrong")
+            cluster.nodes[node_id].engine.damage(key, "its checksum is wrong")
     await asyncio.sleep(SCRUBBED_S)
-    for slot in slots:
-        assert not set(DAMAGED) & cluster.nodes[slot].engine.folder.states.keys(), "they are gone from the disk"
+    for node_id in node_ids:
+        assert not set(DAMAGED) & cluster.nodes[node_id].engine.folder.states.keys(), "they are gone from the disk"
     return cluster
 
 

@@ -377,8 +377,8 @@ async def test_a_read_after_a_read_never_goes_back() -> None:
             outcome = await cluster.get((number + step) % 3, key)
             assert isinstance(outcome, Found)
             assert outcome.record is not None
-            assert outcome.record.origin >= seen
-            seen = outcome.record.origin
+            assert outcome.record.version >= seen
+            seen = outcome.record.version
         digest_reads += kinds(said).count(DigestRead)
         written = await write
         if isinstance(written, Written):

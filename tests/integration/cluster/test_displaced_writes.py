@@ -15,9 +15,9 @@ from tests.support.in_process_cluster import MANY_KEYS, Cluster, Fate, form_clus
 LONGER_THAN_AN_ATTEMPT_S = ATTEMPT_S + 4
 
 
-async def keep_aside(cluster: Cluster, slot: int, key: bytes, value: bytes) -> Record:
+async def keep_aside(cluster: Cluster, node_id: int, key: bytes, value: bytes) -> Record:
     """A weak write lies aside at that node, as if it had been refused there."""
-    node = cluster.nodes[slot]
+    node = cluster.nodes[node_id]
     ballot = node.ballots.tick()
     record = Record(ballot, ballot, True, value)
     kept = asyncio.Event()
@@ -34,7 +34,7 @@ async def test_what_is_kept_aside_comes_back_under_its_own_origin_and_is_forgott
     read = await cluster.get(0, b"key")
     assert isinstance(read, Found)
     assert read.record is not None
-    assert (read.record.value, read.record.origin) == (b"kept", record.origin)
+    assert (read.record.value, read.record.version) == (b"kept", record.version)
     await asyncio.sleep(INTERVAL_S)
     assert cluster.nodes[1].engine.folder.kept_aside == {}
     assert len(cluster.nodes[1].merge_back) == 0
@@ -137,8 +137,8 @@ async def test_a_merge_brings_along_the_replica_that_refused_although_a_majority
     cluster = await form_cluster()
     ballot = cluster.nodes[1].ballots.tick()
     record = Record(ballot, ballot, True, b"value")
-    for slot in (0, 1):
-        await cluster.ask(slot, Accept(b"key", record, 0))
+    for node_id in (0, 1):
+        await cluster.ask(node_id, Accept(b"key", record, 0))
     await cluster.ask(2, Prepare(b"key", cluster.nodes[2].ballots.tick()))
     kept = asyncio.Event()
     cluster.nodes[1].replica.states.keep_aside(b"key", record, kept.set)
@@ -157,9 +157,9 @@ async def test_the_oldest_that_is_kept_aside_is_known_by_partition() -> None:
     node.context.submit = _broken
     older = await keep_aside(cluster, 1, b"key", b"1")
     newer = await keep_aside(cluster, 1, b"key", b"2")
-    assert node.merge_back.oldest(partition) == older.origin
+    assert node.merge_back.oldest(partition) == older.version
     assert node.merge_back.oldest(partition + 1) is None
-    assert added == [(partition, older.origin), (partition, newer.origin)]
+    assert added == [(partition, older.version), (partition, newer.version)]
     assert (len(node.merge_back), node.merge_back.size_bytes) == (2, 2 * size_of(b"key", older))
     node.context.submit = node.coordinator.submit_one
     await asyncio.sleep(2 * INTERVAL_S)

@@ -112,11 +112,11 @@ async def test_it_is_there_until_its_moment_by_every_clock(at: int) -> None:
     assert begun_ms + TTL_MS <= moment_ms <= cluster.nodes[at].clock.wall_ms() + TTL_MS
 
     await sleep_until(cluster, at, moment_ms - 200)
-    assert [await value_at(cluster, slot, key, level) for level in Level for slot in NODES] == [b"value"] * 9
+    assert [await value_at(cluster, node_id, key, level) for level in Level for node_id in NODES] == [b"value"] * 9
     await sleep_until(cluster, at, moment_ms + 1)
-    assert [await value_at(cluster, slot, key, level) for level in LEVELS for slot in NODES] == [None] * 6
+    assert [await value_at(cluster, node_id, key, level) for level in LEVELS for node_id in NODES] == [None] * 6
     assert cluster.values_on_disk(key) == [b"value"] * 3, "a weak read settles nothing"
-    assert [await value_at(cluster, slot, key) for slot in NODES] == [None] * 3
+    assert [await value_at(cluster, node_id, key) for node_id in NODES] == [None] * 3
 
 
 async def test_weak_reads_go_by_their_own_clock(apart: Cluster) -> None:
@@ -141,11 +141,11 @@ async def test_a_create_succeeds_once_anybody_was_told_that_it_is_gone(apart: Cl
     assert await value_at(apart, AHEAD, key) is None
 
     version = await written(apart, at, key, b"new", condition=CREATE)
-    for slot in NODES:
-        found = await apart.get(slot, key)
+    for node_id in NODES:
+        found = await apart.get(node_id, key)
         assert isinstance(found, Found)
         assert found.record is not None
-        assert (found.record.origin, found.record.value, found.record.expires_at_ms) == (version, b"new", 0)
+        assert (found.record.version, found.record.value, found.record.expires_at_ms) == (version, b"new", 0)
 
 
 @pytest.mark.parametrize("at", NODES)
@@ -155,7 +155,7 @@ async def test_a_create_over_an_expired_value_needs_nobody_to_have_looked(apart:
     await sleep_until(apart, at, moment_of(apart, key))
 
     await written(apart, at, key, b"new", condition=CREATE)
-    assert [await value_at(apart, slot, key) for slot in NODES] == [b"new"] * 3
+    assert [await value_at(apart, node_id, key) for node_id in NODES] == [b"new"] * 3
 
 
 @pytest.mark.parametrize(("asked", "led_by"), [(BEHIND, AHEAD), (AHEAD, BEHIND)])
@@ -181,7 +181,7 @@ async def test_a_swap_of_an_expired_value_finds_nothing_and_nobody_finds_it_afte
     assert isinstance(outcome, Conflict)
     assert outcome.version is None
     assert outcome.acks >= 2
-    assert [await value_at(apart, slot, key) for slot in NODES] == [None] * 3
+    assert [await value_at(apart, node_id, key) for node_id in NODES] == [None] * 3
     assert isinstance(await apart.put(at, key, b"new", condition=Condition(condition, version)), Conflict)
 
 
@@ -191,7 +191,7 @@ async def test_deleting_an_expired_value_succeeds(apart: Cluster) -> None:
     await sleep_until(apart, RIGHT, moment_of(apart, key))
     outcome = await apart.nodes[RIGHT].write(WriteRequest(key, None, "", Level.STRONG, 2, 5.0))
     assert isinstance(outcome, Written)
-    assert [await value_at(apart, slot, key) for slot in NODES] == [None] * 3
+    assert [await value_at(apart, node_id, key) for node_id in NODES] == [None] * 3
 
 
 @pytest.mark.parametrize("level", list(Level))
@@ -200,7 +200,7 @@ async def test_a_write_without_ttl_removes_the_expiry(apart: Cluster, level: Lev
     await written(apart, AHEAD, key, b"short", ttl_ms=TTL_MS)
     await written(apart, AHEAD, key, b"long", level=level)
     await asyncio.sleep(10 * TTL_MS / 1000)
-    assert [await value_at(apart, slot, key) for slot in NODES] == [b"long"] * 3
+    assert [await value_at(apart, node_id, key) for node_id in NODES] == [b"long"] * 3
 
 
 async def test_a_strong_listing_settles_what_it_hides(apart: Cluster) -> None:
@@ -228,20 +228,20 @@ async def test_a_newer_weak_write_outlives_the_value_that_expired(apart: Cluster
     found = await apart.get(RIGHT, key)
     assert isinstance(found, Found)
     assert found.record is not None
-    assert (found.record.value, found.record.origin) == (None, first)
+    assert (found.record.value, found.record.version) == (None, first)
     apart.network.rejoin(BEHIND)
 
     await value_at(apart, BEHIND, key)  # it brings the deletion there, and that pushes the weak write out
     await until(lambda: apart.values_on_disk(key) == [b"weak"] * 3)
-    assert [await value_at(apart, slot, key) for slot in NODES] == [b"weak"] * 3
+    assert [await value_at(apart, node_id, key) for node_id in NODES] == [b"weak"] * 3
 
 
 async def test_fences_outlive_the_value(apart: Cluster) -> None:
     key = apart.key_led_by(RIGHT)
     ballot = apart.nodes[RIGHT].ballots.tick()
     record = Record(ballot, ballot, False, b"v", "", unix_ms_of(ballot) + 1, {"lock": 7})
-    for slot in NODES:
-        await apart.ask(slot, Accept(key, record, NONE))
+    for node_id in NODES:
+        await apart.ask(node_id, Accept(key, record, NONE))
     await asyncio.sleep(1)
     found = await apart.get(RIGHT, key)
     assert isinstance(found, Found)
@@ -261,7 +261,7 @@ async def test_until_its_deletion_is_settled_nobody_is_told_that_it_is_gone(apar
     apart.network.heal()
 
     assert await value_at(apart, AHEAD, key) is None
-    assert [await value_at(apart, slot, key) for slot in NODES] == [None] * 3
+    assert [await value_at(apart, node_id, key) for node_id in NODES] == [None] * 3
 
 
 async def test_two_can_settle_it_without_the_third(apart: Cluster) -> None:
@@ -288,10 +288,10 @@ async def test_an_old_copy_does_not_bring_it_back(apart: Cluster) -> None:
     await sleep_until(apart, AHEAD, old.expires_at_ms)
     assert await value_at(apart, AHEAD, key) is None
     for node in apart.nodes:
-        await apart.ask(node.slot, Accept(key, old, NONE))
+        await apart.ask(node.node_id, Accept(key, old, NONE))
         node.merge_back.add(key, old)
     await until(lambda: not any(len(node.merge_back) for node in apart.nodes))
-    assert [await value_at(apart, slot, key) for slot in NODES] == [None] * 3
+    assert [await value_at(apart, node_id, key) for node_id in NODES] == [None] * 3
 
 
 async def test_a_wrong_clock_is_not_believed(apart: Cluster) -> None:
@@ -304,7 +304,7 @@ async def test_a_wrong_clock_is_not_believed(apart: Cluster) -> None:
     assert isinstance(reply.outcome, Settled)
     assert reply.outcome.record is not None
     assert reply.outcome.record.value == b"value"
-    assert [await value_at(apart, slot, key) for slot in NODES] == [b"value"] * 3
+    assert [await value_at(apart, node_id, key) for node_id in NODES] == [b"value"] * 3
 
 
 @pytest.mark.parametrize("step_ms", [-3_600_000, 3_600_000])
@@ -323,11 +323,11 @@ async def test_a_node_whose_clock_is_wrong_lets_the_primary_say_what_is_there(st
 async def test_the_moment_is_one_for_all_replicas_and_survives_a_restart(apart: Cluster) -> None:
     key = apart.key_led_by(AHEAD)
     await written(apart, BEHIND, key, b"value", ttl_ms=TTL_MS)
-    replies = [await apart.ask(slot, Read(key, False)) for slot in NODES]
+    replies = [await apart.ask(node_id, Read(key, False)) for node_id in NODES]
     moments = {reply.record.expires_at_ms for reply in replies if isinstance(reply, Held) and reply.record}
     await apart.restart_all()
-    replies = [await apart.ask(slot, Read(key, False)) for slot in NODES]
+    replies = [await apart.ask(node_id, Read(key, False)) for node_id in NODES]
     assert {reply.record.expires_at_ms for reply in replies if isinstance(reply, Held) and reply.record} == moments
     assert len(moments) == 1
     await sleep_until(apart, RIGHT, moments.pop())
-    assert [await value_at(apart, slot, key) for slot in NODES] == [None] * 3
+    assert [await value_at(apart, node_id, key) for node_id in NODES] == [None] * 3

@@ -87,12 +87,12 @@ async def test_the_fence_is_remembered_whatever_there_is_and_nothing_else_change
     before = await record(cluster, at)
     after = await record(cluster, at, fence=B)
     assert (after.value, after.weak, after.expires_at_ms) == (before.value, before.weak, before.expires_at_ms)
-    assert after.origin == (before.origin or 1)
+    assert after.version == (before.version or 1)
     assert after.fences == {"lock": 2}
-    for slot in NODES:
-        late = await cluster.put(slot, KEY, b"late", fence=A)
-        assert late == Conflict(before.origin if before.value is not None else None, 2, late.replicas, fence=2)  # type: ignore[union-attr]
-        assert await value(cluster, slot) == before.value
+    for node_id in NODES:
+        late = await cluster.put(node_id, KEY, b"late", fence=A)
+        assert late == Conflict(before.version if before.value is not None else None, 2, late.replicas, fence=2)  # type: ignore[union-attr]
+        assert await value(cluster, node_id) == before.value
 
 
 async def test_a_reader_that_comes_late_is_refused() -> None:
@@ -118,8 +118,8 @@ async def test_to_read_again_under_the_same_fence_writes_nothing(at: int, is_the
     assert (await record(cluster, at, fence=B)).fences == {"lock": 2}
     states = [node.engine.folder.states[KEY] for node in cluster.nodes if KEY in node.engine.folder.states]
     seen = count_accepts(cluster)
-    for slot in (at, *NODES):
-        assert (await record(cluster, slot, fence=B)).fences == {"lock": 2}
+    for node_id in (at, *NODES):
+        assert (await record(cluster, node_id, fence=B)).fences == {"lock": 2}
     assert not seen
     assert [node.engine.folder.states[KEY] for node in cluster.nodes if KEY in node.engine.folder.states] == states
 
@@ -146,12 +146,12 @@ async def test_a_weak_write_that_nobody_has_seen_goes_over_the_mark_of_an_absent
     weak = await cluster.put(2, key, b"weak", level=Level.EVENTUAL)
     assert isinstance(weak, Written)
     mark = await record(cluster, 0, key, B)
-    assert (mark.value, mark.origin) == (None, 1)
+    assert (mark.value, mark.version) == (None, 1)
     cluster.network.rejoin(2)
     await cluster.get(1, key, needed=3)
     await until(lambda: cluster.values_on_disk(key) == [b"weak"] * 3)
     found = await record(cluster, 1, key)
-    assert (found.origin, found.fences) == (weak.version, {"lock": 2})
+    assert (found.version, found.fences) == (weak.version, {"lock": 2})
 
 
 async def test_a_mark_that_reached_one_replica_is_no_answer() -> None:
@@ -178,8 +178,8 @@ async def test_without_a_majority_nothing_is_read() -> None:
     cluster = await form()
     await cluster.put(0, KEY, b"v", needed=3)
     await record(cluster, 0, fence=B)
-    for slot in (1, 2):
-        cluster.network.cut_off(slot)
+    for node_id in (1, 2):
+        cluster.network.cut_off(node_id)
     outcome = await cluster.get(0, KEY, fence=B, timeout_s=1)
     assert isinstance(outcome, Unavailable)
     assert (outcome.needed, outcome.got) == (2, 1)

@@ -141,15 +141,15 @@ async def test_whatever_is_written_over_it_the_fence_stays(what: str, away: int 
     cluster = await form()
     if away is not None:
         cluster.network.cut_off(away)
-    at = next(slot for slot in range(3) if slot != away)
+    at = next(node_id for node_id in range(3) if node_id != away)
     assert isinstance(await cluster.put(at, KEY, b"mine", fence=MINE), Written)
     if away is not None:
         cluster.network.rejoin(away)
     for writer in (away or 0, at):
         outcome = await cluster.put(writer, KEY, value, level=level)
         assert isinstance(outcome, Written)
-        for slot in range(3):
-            assert is_refused(await cluster.put(slot, KEY, b"late", fence=STALE)), (writer, slot)
+        for node_id in range(3):
+            assert is_refused(await cluster.put(node_id, KEY, b"late", fence=STALE)), (writer, node_id)
 
 
 async def test_a_fence_outlives_a_restart_of_all() -> None:
@@ -241,8 +241,8 @@ async def test_a_lock_that_can_not_be_asked_leaves_the_write_not_applied() -> No
     assert isinstance(outcome, Unavailable)
     assert "register" in outcome.reason
     cluster.network.heal()
-    for slot in (1, 2):
-        cluster.network.cut_off(slot)
+    for node_id in (1, 2):
+        cluster.network.cut_off(node_id)
     assert isinstance(await cluster.put(0, KEY, b"mine", fence=MINE, timeout_s=1.0), Unavailable)
     await asyncio.sleep(2)
     assert held(cluster) == [None] * 3
@@ -276,16 +276,16 @@ async def test_a_number_between_two_grants_is_no_fence() -> None:
 # -- replicas come to agree on fences ------------------------------------------------------------------------------
 
 
-async def plant(cluster: Cluster, record: Record, slots: list[int]) -> None:
-    for slot in slots:
-        await cluster.ask(slot, Accept(KEY, record, NONE))
+async def plant(cluster: Cluster, record: Record, node_ids: list[int]) -> None:
+    for node_id in node_ids:
+        await cluster.ask(node_id, Accept(KEY, record, NONE))
 
 
 async def unequal(cluster: Cluster, *, weak: bool = True, value: bytes | None = b"new") -> None:
     """One ballot everywhere; n0 bears one lock's fence, n1 another's, n2 both of lower numbers."""
     tick = cluster.nodes[0].ballots.tick
-    for slot, known in enumerate(({"lock": 7}, {"other": 3}, {"lock": 5, "other": 1})):
-        await plant(cluster, Record(ballot := tick(), ballot, False, b"old", fences=known), [slot])
+    for node_id, known in enumerate(({"lock": 7}, {"other": 3}, {"lock": 5, "other": 1})):
+        await plant(cluster, Record(ballot := tick(), ballot, False, b"old", fences=known), [node_id])
     await plant(cluster, Record(ballot := tick(), ballot, weak, value), [0, 1, 2])
     assert fences(cluster) == [{"lock": 7}, {"other": 3}, {"lock": 5, "other": 1}]
     assert len({record.ballot for record in held(cluster) if record is not None}) == 1
@@ -317,8 +317,8 @@ async def test_anti_entropy_joins_fences_past_a_promise() -> None:
     """They come under a ballot that is there already, and no promise stands in their way."""
     cluster = await form_cluster(anti_entropy_interval_s=INTERVAL_S)
     await unequal(cluster)
-    for slot in range(3):
-        await cluster.ask(slot, Prepare(KEY, cluster.nodes[slot].ballots.tick()))
+    for node_id in range(3):
+        await cluster.ask(node_id, Prepare(KEY, cluster.nodes[node_id].ballots.tick()))
     await until(lambda: len(roots(cluster)) == 1, 30)
     assert fences(cluster) == [{"lock": 7, "other": 3}] * 3
 
@@ -351,16 +351,16 @@ async def recovered(node: Node) -> None:
     await until(lambda: not node.fitness.bars & (HealthFlag.UNVERIFIED | HealthFlag.RECOVERING))
 
 
-async def missed_by(cluster: Cluster, slot: int) -> None:
+async def missed_by(cluster: Cluster, node_id: int) -> None:
     """A fenced write that this replica missed, and then a weak one that all of them have."""
-    cluster.network.cut_off(slot)
-    at = (slot + 1) % 3
+    cluster.network.cut_off(node_id)
+    at = (node_id + 1) % 3
     assert isinstance(await cluster.put(at, KEY, b"mine", fence=MINE), Written)
-    cluster.network.rejoin(slot)
+    cluster.network.rejoin(node_id)
     highest = max(node.ballots.highest for node in cluster.nodes)
     ballot = cluster.nodes[at].ballots.tick(highest)
     await plant(cluster, Record(ballot, ballot, True, b"weak"), [0, 1, 2])
-    assert [known is None for known in fences(cluster)] == [number == slot for number in range(3)]
+    assert [known is None for known in fences(cluster)] == [number == node_id for number in range(3)]
     assert isinstance(await cluster.put(at, b"another key", b"heard by all", needed=3), Written)
 
 
@@ -480,8 +480,8 @@ async def test_a_number_that_is_too_low_for_the_key_is_fenced_whoever_made_it_up
     assert isinstance(await cluster.nodes[1].write(write(granted.fence - 1)), BadFence)  # the key has seen none yet
     written = await cluster.nodes[1].write(write(granted.fence))
     assert isinstance(written, Written)
-    for slot in range(3):
-        refused = await cluster.nodes[slot].write(write(granted.fence - 1))
+    for node_id in range(3):
+        refused = await cluster.nodes[node_id].write(write(granted.fence - 1))
         assert isinstance(refused, Conflict)
         assert (refused.fence, refused.version) == (granted.fence, written.version)
     assert isinstance(await cluster.nodes[1].write(write(granted.fence + 1)), BadFence)

@@ -72,8 +72,8 @@ async def test_it_answers_nothing_before_its_memory_is_known_to_be_whole() -> No
     assert isinstance(await cluster.put(0, KEY, b"value", needed=3), Written)
     folder = await cluster.end(2)
     folder.bytes_free = -1
-    for slot in (0, 1):
-        cluster.network.cut_off(slot)
+    for node_id in (0, 1):
+        cluster.network.cut_off(node_id)
     node = await cluster.begin(2, folder)
     await asyncio.sleep(A_WHILE_S)
     assert node.fitness.bars & HealthFlag.UNVERIFIED

@@ -32,17 +32,17 @@ def without_anti_entropy(cluster: Cluster) -> None:
     cluster.network.treat(Fate.LOST, CompareRoots, RepairPartition, Inventory)
 
 
-async def without(*slots: int, count: int = 3) -> Cluster:
+async def without(*node_ids: int, count: int = 3) -> Cluster:
     """A cluster in which these nodes are gone, and everybody knows it."""
     cluster = await form_cluster(count)
     await asyncio.sleep(1)
-    leave(cluster, *slots)
+    leave(cluster, *node_ids)
     return cluster
 
 
-def leave(cluster: Cluster, *slots: int) -> None:
-    for slot in slots:
-        cluster.network.cut_off(slot)
+def leave(cluster: Cluster, *node_ids: int) -> None:
+    for node_id in node_ids:
+        cluster.network.cut_off(node_id)
     without_anti_entropy(cluster)
 
 
@@ -54,7 +54,7 @@ def come_back(cluster: Cluster) -> None:
 
 def outsider_of(cluster: Cluster, key: bytes) -> int:
     """A node that holds no replica of the key."""
-    return next(node.slot for node in cluster.nodes if node.slot not in cluster.topology.replicas_of(key))
+    return next(node.node_id for node in cluster.nodes if node.node_id not in cluster.topology.replicas_of(key))
 
 
 def held(node: Node, key: bytes = KEY) -> Record | None:
@@ -75,8 +75,8 @@ def hints_of(node: Node) -> list[tuple[bytes, bytes | None, tuple[int, ...], boo
 
 async def promise_to_others(cluster: Cluster, key: bytes) -> None:
     """All replicas of the key have promised a ballot an hour ahead to somebody who has died."""
-    for slot in cluster.topology.replicas_of(key):
-        await cluster.ask(slot, Prepare(key, cluster.nodes[slot].ballots.tick() + ONE_HOUR))
+    for node_id in cluster.topology.replicas_of(key):
+        await cluster.ask(node_id, Prepare(key, cluster.nodes[node_id].ballots.tick() + ONE_HOUR))
 
 
 def hinted(outcome: WriteOutcome) -> Written:
@@ -238,30 +238,30 @@ async def with_homes_down(*, count: int = 5) -> tuple[Cluster, bytes, Node]:
 async def test_an_eventual_write_needs_no_home_replica() -> None:
     cluster, key, outsider = await with_homes_down()
     homes = cluster.topology.replicas_of(key)
-    written = hinted(await cluster.put(outsider.slot, key, b"value", level=Level.EVENTUAL))
-    assert (written.acks, written.replicas) == (1, (f"n{outsider.slot}",))
+    written = hinted(await cluster.put(outsider.node_id, key, b"value", level=Level.EVENTUAL))
+    assert (written.acks, written.replicas) == (1, (f"n{outsider.node_id}",))
     assert hints_of(outsider) == [(key, b"value", homes, True)]
     assert outsider.hints.soles == 1
-    folder = await cluster.end(outsider.slot)
-    outsider = await cluster.begin(outsider.slot, folder)
+    folder = await cluster.end(outsider.node_id)
+    outsider = await cluster.begin(outsider.node_id, folder)
     assert hints_of(outsider) == [(key, b"value", homes, True)]
     assert outsider.hints.soles == 1
     come_back(cluster)
     await asyncio.sleep(2 * REPLAYED_S)
-    assert [held(cluster.nodes[slot], key) for slot in homes] == [
+    assert [held(cluster.nodes[node_id], key) for node_id in homes] == [
         Record(written.version, written.version, True, b"value")
     ] * 3
     read = await cluster.get(homes[0], key)
     assert isinstance(read, Found)
     assert read.record is not None
-    assert (read.record.value, read.record.origin) == (b"value", written.version)
+    assert (read.record.value, read.record.version) == (b"value", written.version)
     assert hints_of(outsider) == []
 
 
 @pytest.mark.parametrize(("level", "needed"), [(Level.WEAK, 1), (Level.EVENTUAL, 2)])
 async def test_any_other_write_needs_home_replicas(level: Level, needed: int) -> None:
     cluster, key, outsider = await with_homes_down()
-    refused = await cluster.put(outsider.slot, key, b"value", level=level, needed=needed)
+    refused = await cluster.put(outsider.node_id, key, b"value", level=level, needed=needed)
     assert isinstance(refused, Unavailable)
     assert hints_of(outsider) == []
 
@@ -273,7 +273,7 @@ async def test_an_eventual_write_does_not_wait_long_for_silent_replicas(timeout_
     outsider = cluster.nodes[outsider_of(cluster, KEY)]
     cluster.network.treat(Fate.SILENT, Accept)
     began_s = asyncio.get_running_loop().time()
-    hinted(await cluster.put(outsider.slot, KEY, b"value", level=Level.EVENTUAL, timeout_s=timeout_s))
+    hinted(await cluster.put(outsider.node_id, KEY, b"value", level=Level.EVENTUAL, timeout_s=timeout_s))
     assert asyncio.get_running_loop().time() - began_s < min(HINT_AFTER_S, timeout_s / 2) + 2 * GRACE_S
     assert hints_of(outsider) == [(KEY, b"value", cluster.topology.replicas_of(KEY), True)]
     come_back(cluster)
@@ -288,11 +288,15 @@ async def test_a_late_accept_and_the_hint_are_one_write() -> None:
     homes = cluster.topology.replicas_of(KEY)
     outsider = cluster.nodes[outsider_of(cluster, KEY)]
     cluster.network.treat(Fate.ANSWER_LOST, Accept, answer_after_s=2 * HINT_AFTER_S)
-    written = hinted(await cluster.put(outsider.slot, KEY, b"value", level=Level.EVENTUAL))
-    assert {held(cluster.nodes[slot]) for slot in homes} == {Record(written.version, written.version, True, b"value")}
+    written = hinted(await cluster.put(outsider.node_id, KEY, b"value", level=Level.EVENTUAL))
+    assert {held(cluster.nodes[node_id]) for node_id in homes} == {
+        Record(written.version, written.version, True, b"value")
+    }
     come_back(cluster)
     await asyncio.sleep(2 * REPLAYED_S)
-    assert {held(cluster.nodes[slot]) for slot in homes} == {Record(written.version, written.version, True, b"value")}
+    assert {held(cluster.nodes[node_id]) for node_id in homes} == {
+        Record(written.version, written.version, True, b"value")
+    }
     assert hints_of(outsider) == []
 
 
@@ -319,9 +323,9 @@ async def test_a_node_that_may_not_vote_may_keep_an_eventual_write(bar: HealthFl
 
 async def test_a_sole_hint_on_a_stalled_disk_is_unknown_at_the_deadline() -> None:
     cluster, key, outsider = await with_homes_down()
-    hinted(await cluster.put(outsider.slot, key, b"before", level=Level.EVENTUAL))  # its clock's ceiling is on disk
+    hinted(await cluster.put(outsider.node_id, key, b"before", level=Level.EVENTUAL))  # its clock's ceiling is on disk
     outsider.disk.clear()
-    unknown = await cluster.put(outsider.slot, key, b"value", level=Level.EVENTUAL, timeout_s=0.5)
+    unknown = await cluster.put(outsider.node_id, key, b"value", level=Level.EVENTUAL, timeout_s=0.5)
     outsider.disk.set()
     assert isinstance(unknown, Unknown)
     assert unknown.version is not None
@@ -334,7 +338,7 @@ async def test_a_sole_hint_whose_ballot_is_not_safe_yet_is_not_applied_and_never
     cluster, key, outsider = await with_homes_down()
     await asyncio.sleep(10)  # the ceiling on disk is behind
     outsider.disk.clear()
-    refused = await cluster.put(outsider.slot, key, b"ghost", level=Level.EVENTUAL, timeout_s=0.5)
+    refused = await cluster.put(outsider.node_id, key, b"ghost", level=Level.EVENTUAL, timeout_s=0.5)
     outsider.disk.set()
     assert isinstance(refused, Unavailable)
     await asyncio.sleep(1)
@@ -360,7 +364,7 @@ async def test_an_eventual_write_that_is_refused_and_cant_be_merged_is_kept_asid
     read = await cluster.get(0, key)
     assert isinstance(read, Found)
     assert read.record is not None
-    assert (read.record.value, read.record.origin) == (b"eventual", written.version)
+    assert (read.record.value, read.record.version) == (b"eventual", written.version)
     assert outsider.engine.folder.kept_aside == {}
 
 
@@ -370,8 +374,8 @@ async def test_an_eventual_write_that_a_record_from_a_wrong_clock_may_have_beate
     key = cluster.key_without(3)
     first, *others = cluster.topology.replicas_of(key)
     ballot = cluster.nodes[first].ballots.tick() + ONE_HOUR
-    for slot in others:
-        await cluster.ask(slot, Accept(key, Record(ballot, ballot, True, b"afar"), 0))
+    for node_id in others:
+        await cluster.ask(node_id, Accept(key, Record(ballot, ballot, True, b"afar"), 0))
     cluster.network.treat(Fate.LOST, Accept, source=3, target=first)
     outcome = await cluster.put(3, key, b"value", level=Level.EVENTUAL)
     assert isinstance(outcome, Unknown)
@@ -432,11 +436,11 @@ async def test_replaying_is_throttled() -> None:
 async def test_a_target_that_keeps_silent_holds_up_no_other() -> None:
     cluster, key, outsider = await with_homes_down()
     silent, *others = cluster.topology.replicas_of(key)
-    hinted(await cluster.put(outsider.slot, key, b"value", level=Level.EVENTUAL))
+    hinted(await cluster.put(outsider.node_id, key, b"value", level=Level.EVENTUAL))
     come_back(cluster)
     cluster.network.treat(Fate.SILENT, Accept, target=silent)
     await asyncio.sleep(REPLAYED_S)
-    assert [held(cluster.nodes[slot], key) is not None for slot in (silent, *others)] == [False, True, True]
+    assert [held(cluster.nodes[node_id], key) is not None for node_id in (silent, *others)] == [False, True, True]
     assert outsider.hints.soles == 0
     come_back(cluster)
     await asyncio.sleep(ANSWER_S + REPLAYED_S)
@@ -517,7 +521,7 @@ async def test_a_hint_that_a_promise_refuses_is_merged() -> None:
     assert isinstance(read, Found)
     record = held(cluster.nodes[2])
     assert record is not None
-    assert (record.value, record.origin) == (b"value", written.version)
+    assert (record.value, record.version) == (b"value", written.version)
     assert record.ballot > written.version + ONE_HOUR / 2, "no accept went past the promise"
     assert hints_of(cluster.nodes[0]) == []
     assert cluster.nodes[0].engine.folder.kept_aside == {}
@@ -593,14 +597,14 @@ async def test_a_hint_older_than_a_floor_is_dropped() -> None:
 async def test_a_sole_hint_is_no_longer_sole_once_a_home_replica_has_it() -> None:
     cluster, key, outsider = await with_homes_down()
     first, *others = cluster.topology.replicas_of(key)
-    hinted(await cluster.put(outsider.slot, key, b"value", level=Level.EVENTUAL))
+    hinted(await cluster.put(outsider.node_id, key, b"value", level=Level.EVENTUAL))
     cluster.network.heal()
     leave(cluster, *others)
     await asyncio.sleep(REPLAYED_S)
     assert held(cluster.nodes[first], key) is not None
     assert outsider.hints.soles == 0
     assert hints_of(outsider) == [(key, b"value", tuple(others), False)]
-    restarted = await cluster.begin(outsider.slot, await cluster.end(outsider.slot))
+    restarted = await cluster.begin(outsider.node_id, await cluster.end(outsider.node_id))
     assert restarted.hints.soles == 0
     assert restarted.hints.per_target() == dict.fromkeys(others, 1)
 
@@ -675,8 +679,8 @@ async def test_a_sole_hint_is_never_dropped_and_when_they_fill_the_room_no_more_
     assert "hints_bytes_max" in refused.reason
     come_back(cluster)
     await asyncio.sleep(2 * REPLAYED_S)
-    for slot in range(3):
-        assert [held(cluster.nodes[slot], key) is not None for key in keys[1:]] == [True, True, True, False]
+    for node_id in range(3):
+        assert [held(cluster.nodes[node_id], key) is not None for key in keys[1:]] == [True, True, True, False]
     leave(cluster, 0, 1, 2)
     hinted(await cluster.put(3, keys[4], b"x", level=Level.EVENTUAL))
 
@@ -689,7 +693,7 @@ async def test_what_is_kept_aside_counts_at_the_bound_and_is_not_dropped() -> No
         kept = asyncio.Event()
         outsider.replica.states.keep_aside(b"bound/%d" % number, Record(ballot, ballot, True, b"x"), kept.set)
         await kept.wait()
-    refused = await cluster.put(outsider.slot, key, b"x", level=Level.EVENTUAL)
+    refused = await cluster.put(outsider.node_id, key, b"x", level=Level.EVENTUAL)
     assert isinstance(refused, Unavailable)
     assert len(outsider.engine.folder.kept_aside) == 2
 

@@ -334,7 +334,7 @@ async def test_a_peer_whose_long_reply_is_on_its_way_is_heard(ends: Ends) -> Non
     dialler._on_heard = heard.append
     assert dialler._connection is not None
     dialler._connection.data_received((1 << 22).to_bytes(LENGTH_BYTES, "big") + b"its beginning")
-    assert heard == [dialler.peer.slot]
+    assert heard == [dialler.peer.node_id]
 
 
 def _note(answers: dict[int, PeerResult], number: int, _: int, answer: PeerResult) -> None:

@@ -449,8 +449,8 @@ async def test_a_vote_proposed_everywhere_at_once_has_one_winner() -> None:
     for number in range(50):
         told = await asyncio.gather(
             *(
-                node.locks.propose(f"v{number}", Proposal(f"c{slot}", b"1"), 5.0)
-                for slot, node in enumerate(cluster.nodes)
+                node.locks.propose(f"v{number}", Proposal(f"c{node_id}", b"1"), 5.0)
+                for node_id, node in enumerate(cluster.nodes)
             )
         )
         voted = [outcome for outcome in told if isinstance(outcome, Voted)]
@@ -536,7 +536,7 @@ def state_of(cluster: Cluster, lock: str) -> LockState:
     folders: list[MemoryFolder] = [node.engine.folder for node in cluster.nodes]
     states = [folder.states[lock_key(lock)] for folder in folders if lock_key(lock) in folder.states]
     records = [state.record for state in states if state.record is not None]
-    return decode(max(records, key=lambda record: record.origin).value) if records else LockState()
+    return decode(max(records, key=lambda record: record.version).value) if records else LockState()
 
 
 def cluster_partition(cluster: Cluster, lock: str) -> int:

@@ -32,10 +32,10 @@ from tests.support.in_process_cluster import MANY_KEYS, TURN_S, Cluster, Fate, f
 from tests.support.message_recorder import Said, accepts, watch
 
 
-def keys_of(cluster: Cluster, count: int, slot: int = 0) -> list[bytes]:
+def keys_of(cluster: Cluster, count: int, node_id: int = 0) -> list[bytes]:
     """Keys that this node leads, all with the same replicas."""
-    slots = cluster.topology.replicas_of(cluster.key_led_by(slot))
-    return [key for key in MANY_KEYS if cluster.topology.replicas_of(key) == slots][:count]
+    node_ids = cluster.topology.replicas_of(cluster.key_led_by(node_id))
+    return [key for key in MANY_KEYS if cluster.topology.replicas_of(key) == node_ids][:count]
 
 
 async def put_all(
@@ -49,9 +49,9 @@ def kinds(said: Said) -> list[tuple[int, str]]:
     return sorted((target, type(request).__name__) for target, request in said)
 
 
-def higher(cluster: Cluster, slot: int) -> int:
+def higher(cluster: Cluster, node_id: int) -> int:
     """A ballot of that node above all that were given out."""
-    return cluster.nodes[slot].ballots.tick(max(node.ballots.highest for node in cluster.nodes))
+    return cluster.nodes[node_id].ballots.tick(max(node.ballots.highest for node in cluster.nodes))
 
 
 ONE_OF_EACH = [(1, "AcceptMany"), (1, "PrepareMany"), (2, "AcceptMany"), (2, "PrepareMany")]
@@ -134,8 +134,8 @@ async def test_a_primary_that_missed_a_write_holds_a_condition_against_the_newes
     cluster = await form_cluster()
     (key,) = keys_of(cluster, 1)
     ballot = higher(cluster, 1)
-    for slot in (1, 2):
-        await cluster.ask(slot, Accept(key, Record(ballot, ballot, False, b"missed"), NONE))
+    for node_id in (1, 2):
+        await cluster.ask(node_id, Accept(key, Record(ballot, ballot, False, b"missed"), NONE))
     cluster.nodes[0].ballots.absorb(ballot)
     outcome = await cluster.put(0, key, b"first", condition=Condition(ConditionKind.IF_ABSENT))
     assert isinstance(outcome, Conflict)
@@ -150,8 +150,8 @@ async def test_a_key_that_was_prepared_while_absent_is_settled_after_others_have
     cluster.nodes[0].context.submit(key, SETTLE, 2, deadline_s, outcomes.append)
     await asyncio.sleep(TURN_S)
     ballot = higher(cluster, 1)
-    for slot in (1, 2):
-        await cluster.ask(slot, Accept(key, Record(ballot, ballot, False, b"new"), NONE))
+    for node_id in (1, 2):
+        await cluster.ask(node_id, Accept(key, Record(ballot, ballot, False, b"new"), NONE))
     cluster.nodes[0].context.submit(key, SETTLE, 2, deadline_s, outcomes.append)
     await asyncio.sleep(1)
     assert [outcome.record and outcome.record.value for outcome in outcomes] == [None, b"new"]
@@ -245,12 +245,12 @@ async def test_two_nodes_that_both_believe_to_be_primary_lose_nothing() -> None:
     keys = keys_of(cluster, 6)
     works = []
     for number in range(5):
-        for slot in (0, 1):
+        for node_id in (0, 1):
             for key in keys:
-                value = b"%d of %d" % (number, slot)
+                value = b"%d of %d" % (number, node_id)
                 told: asyncio.Future[object] = asyncio.get_running_loop().create_future()
                 deadline_s = asyncio.get_running_loop().time() + 5
-                cluster.nodes[slot].primary.submit(batch_of_one(key, Put(value, ""), 2, deadline_s, told.set_result))
+                cluster.nodes[node_id].primary.submit(batch_of_one(key, Put(value, ""), 2, deadline_s, told.set_result))
                 works.append(told)
     outcomes = await asyncio.gather(*works)
     assert all(isinstance(outcome, Written | Unknown) for outcome in outcomes), "one that meets the other's can't know"

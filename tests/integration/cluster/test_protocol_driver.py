@@ -140,12 +140,12 @@ async def test_a_silent_majority_expires_a_conversation() -> None:
 async def test_a_vote_that_cannot_be_won_is_over_at_once() -> None:
     """Two of three are gone: no need to wait for the deadline to know."""
     cluster = await form_cluster()
-    for slot in (1, 2):
-        cluster.network.treat(Fate.LOST, target=slot)
+    for node_id in (1, 2):
+        cluster.network.treat(Fate.LOST, target=node_id)
     began_s = _now_s()
     how, answers = await Talk(cluster, _once(_read(2))).ended
     assert how == "ended"
-    assert {slot for slot, answer in answers if isinstance(answer, Held)} <= {0}
+    assert {node_id for node_id, answer in answers if isinstance(answer, Held)} <= {0}
     assert _now_s() - began_s < SWEEP_S
 
 
@@ -163,8 +163,8 @@ async def test_a_vote_that_cannot_be_won_is_over_at_once() -> None:
 async def test_how_long_a_round_waits(ask: SendRequest, silent: tuple[int, ...], waits_s: float, heard: int) -> None:
     """Patience is measured from the round's own beginning."""
     cluster = await form_cluster()
-    for slot in silent:
-        cluster.network.treat(Fate.SILENT, target=slot)
+    for node_id in silent:
+        cluster.network.treat(Fate.SILENT, target=node_id)
     began_s = _now_s()
     how, answers = await Talk(cluster, _once(ask)).ended
     assert waits_s <= _now_s() - began_s <= waits_s + GRACE_S

@@ -18,8 +18,8 @@ async def test_a_read_that_needs_settling_ends_at_its_deadline() -> None:
     key = cluster.key_led_by(0)
     await cluster.put(0, key, b"settled")
     unsettled = await cluster.leave_unsettled(2, key, b"unsettled")
-    for slot in (0, 1):
-        await cluster.ask(slot, Prepare(key, cluster.nodes[slot].ballots.tick(unsettled.ballot + 5000)))
+    for node_id in (0, 1):
+        await cluster.ask(node_id, Prepare(key, cluster.nodes[node_id].ballots.tick(unsettled.ballot + 5000)))
     cluster.network.treat(Fate.SILENT, Forward)
     cluster.network.treat(Fate.UNSENT, Accept, Read, source=1, target=0)
     outcome = await cluster.get(1, key, timeout_s=1)

@@ -48,10 +48,10 @@ async def recovered(node: Node) -> None:
     await until(lambda: not node.fitness.bars & BARS)
 
 
-async def wiped(cluster: Cluster, slot: int) -> Node:
+async def wiped(cluster: Cluster, node_id: int) -> Node:
     """The node starts on an empty folder."""
-    await cluster.end(slot)
-    return await cluster.begin(slot)
+    await cluster.end(node_id)
+    return await cluster.begin(node_id)
 
 
 def copied(node: Node) -> MemoryFolder:
@@ -78,7 +78,7 @@ def assert_trees_are_right(node: Node) -> None:
 def assert_equal(cluster: Cluster) -> None:
     first, *others = cluster.nodes
     for node in others:
-        assert records(node) == records(first), node.slot
+        assert records(node) == records(first), node.node_id
         assert_trees_are_right(node)
 
 
@@ -90,8 +90,8 @@ async def filled(count: int = 3, *, replicas: int = 3) -> Cluster:
         written = await cluster.put(number % count, key, b"first %d" % number, level=level, needed=min(count, replicas))
         assert isinstance(written, Written)
     deletion = Record(ballot := cluster.nodes[0].ballots.tick(), ballot, False, None)
-    for slot in cluster.topology.replicas_of(KEYS[0]):
-        await cluster.ask(slot, Accept(KEYS[0], deletion, NONE))
+    for node_id in cluster.topology.replicas_of(KEYS[0]):
+        await cluster.ask(node_id, Accept(KEYS[0], deletion, NONE))
     return cluster
 
 
@@ -148,12 +148,12 @@ async def test_an_empty_folder_is_filled_before_it_votes() -> None:
     await asyncio.sleep(A_WHILE_S)
     assert node.fitness.bars == HealthFlag.RECOVERING
     assert "remembers this member with another folder" in node.fitness.reasons[0]
-    for slot in (0, 1, 2):
+    for node_id in (0, 1, 2):
         for key in (KEYS[1], KEYS[2]):
-            read = await cluster.get(slot, key)
+            read = await cluster.get(node_id, key)
             assert isinstance(read, Found)
             assert "n2" not in read.replicas
-            assert isinstance(await cluster.put(slot, b"more", b"during"), Written)
+            assert isinstance(await cluster.put(node_id, b"more", b"during"), Written)
     ballot = node.ballots.tick()
     for request in (Prepare(KEYS[1], ballot), Accept(KEYS[1], Record(ballot, ballot, False, b"x"), NONE)):
         assert isinstance(await cluster.ask(2, request), Unhealthy)
@@ -192,13 +192,13 @@ async def test_a_weak_record_that_recovery_pushes_out_is_kept_aside_and_comes_ba
     old = copied(cluster.nodes[2])
     await cluster.end(2)
     settled = records(cluster.nodes[0])[key].under(cluster.nodes[0].ballots.tick(ballot), weak=False)
-    for slot in (0, 1):
-        assert isinstance(await cluster.ask(slot, Accept(key, settled, NONE)), Accepted)
+    for node_id in (0, 1):
+        assert isinstance(await cluster.ask(node_id, Accept(key, settled, NONE)), Accepted)
     cluster.nodes[0].recollection.peers.told(2, cluster.nodes[2].recollection.boot, old.commit_sequence + 1)
     node = await cluster.begin(2, old)
     await until(lambda: node.fitness.bars & HealthFlag.RECOVERING)
     await recovered(node)
-    await until(lambda: records(cluster.nodes[0])[key].origin == weak.origin)
+    await until(lambda: records(cluster.nodes[0])[key].version == weak.version)
 
 
 async def test_a_log_that_was_cut_short_is_a_lost_memory_though_nobody_remembers_more() -> None:
@@ -259,8 +259,8 @@ async def test_the_folder_that_was_lost_and_comes_back_has_missed_what_was_voted
         cluster.network.cut_off(1)
         ballot = cluster.nodes[0].ballots.tick(node.marks.promises[0])
         written = Record(ballot, ballot, False, b"value")
-        for slot in (0, 2):
-            assert isinstance(await cluster.ask(slot, Accept(key, written, NONE)), Accepted)
+        for node_id in (0, 2):
+            assert isinstance(await cluster.ask(node_id, Accept(key, written, NONE)), Accepted)
         await cluster.end(2)
     cluster.network.cut_off(0)
     cluster.network.rejoin(1)
@@ -272,7 +272,7 @@ async def test_the_folder_that_was_lost_and_comes_back_has_missed_what_was_voted
     found = await cluster.get(2, key)
     assert isinstance(found, Found)
     assert found.record is not None
-    assert (found.record.origin, found.record.value) == (written.origin, b"value")
+    assert (found.record.version, found.record.value) == (written.version, b"value")
 
 
 async def test_an_old_folder_does_not_send_a_member_that_has_long_recovered_into_recovery_again() -> None:
@@ -322,9 +322,9 @@ async def test_it_waits_for_those_who_are_away_and_says_for_whom() -> None:
 async def test_two_that_lost_their_memory_do_not_recover_from_each_other() -> None:
     """Nor does it help that neither they nor the third have anything to disagree on: it may have missed it all."""
     cluster = await form_cluster()
-    for slot in (1, 2):
-        await cluster.end(slot)
-    nodes = [await cluster.begin(slot) for slot in (1, 2)]
+    for node_id in (1, 2):
+        await cluster.end(node_id)
+    nodes = [await cluster.begin(node_id) for node_id in (1, 2)]
     await asyncio.sleep(30)
     assert [node.fitness.bars for node in nodes] == [HealthFlag.RECOVERING] * 2
 
@@ -334,7 +334,7 @@ async def test_other_sizes(count: int, replicas: int) -> None:
     cluster = await filled(count, replicas=replicas)
     await recovered(await wiped(cluster, 1))
     for key in KEYS:
-        held = {records(cluster.nodes[slot]).get(key) for slot in cluster.topology.replicas_of(key)}
+        held = {records(cluster.nodes[node_id]).get(key) for node_id in cluster.topology.replicas_of(key)}
         assert len(held) == 1, key
     assert_trees_are_right(cluster.nodes[1])
 
@@ -380,10 +380,10 @@ class CopiesFromBoth(Recovery):
     """What looks like enough: the newest of what each of the others holds."""
 
     async def _recover(self, partition: int) -> None:
-        for slot in self._parts.other_replicas(partition):
-            page = await self._rounds.ask(slot, Inventory(partition, None, 1000))
+        for node_id in self._parts.other_replicas(partition):
+            page = await self._rounds.ask(node_id, Inventory(partition, None, 1000))
             for row in page.rows:  # type: ignore[union-attr]
-                held = await self._rounds.ask(slot, Read(row.key, value=True))
+                held = await self._rounds.ask(node_id, Read(row.key, value=True))
                 await self._relearning.restore({row.key: held.record}, NONE)  # type: ignore[union-attr]
 
 
@@ -399,8 +399,8 @@ async def test_an_accept_granted_before_it_forgot_is_not_chosen_behind_its_back(
     await cluster.put(0, key, b"v", needed=3)
     ballot = cluster.nodes[0].ballots.tick()
     late = Accept(key, Record(ballot, ballot, False, b"x"), NONE)
-    for slot in (1, 2):
-        await cluster.ask(slot, Prepare(key, ballot))
+    for node_id in (1, 2):
+        await cluster.ask(node_id, Prepare(key, ballot))
     assert isinstance(await cluster.ask(2, late), Accepted)
     await recovered(await wiped(cluster, 2))
     x_is_acknowledged = isinstance(await cluster.ask(1, late), Accepted)  # n2's was counted long ago
@@ -419,10 +419,10 @@ async def test_a_promise_given_before_it_forgot_is_kept() -> None:
     await cluster.put(0, key, b"v", needed=3)
     older = cluster.nodes[0].ballots.tick()
     newer = cluster.nodes[1].ballots.tick(older)
-    for slot in (0, 2):
-        assert isinstance(await cluster.ask(slot, Prepare(key, older)), Promised)
-    for slot in (1, 2):
-        assert isinstance(await cluster.ask(slot, Prepare(key, newer)), Promised)
+    for node_id in (0, 2):
+        assert isinstance(await cluster.ask(node_id, Prepare(key, older)), Promised)
+    for node_id in (1, 2):
+        assert isinstance(await cluster.ask(node_id, Prepare(key, newer)), Promised)
     await recovered(await wiped(cluster, 2))
     assert isinstance(await cluster.ask(2, Accept(key, Record(older, older, False, b"10"), NONE)), Refused)
 
@@ -431,8 +431,8 @@ async def test_the_round_lies_above_every_ballot_that_was_given_out() -> None:
     """Ballots run an hour ahead since a clock was wrong; n2, whose folder is gone, knows nothing of it."""
     cluster = await form_cluster()
     ahead = ballot_of(WALL_START_MS + 3_600_000, 0, 1)
-    for slot in (0, 1, 2):
-        await cluster.ask(slot, Prepare(b"some key", ahead))
+    for node_id in (0, 1, 2):
+        await cluster.ask(node_id, Prepare(b"some key", ahead))
     node = await wiped(cluster, 2)
     await recovered(node)
     assert all(promise > ahead for promise in node.marks.promises.values())
@@ -447,10 +447,10 @@ async def test_what_a_floor_covers_does_not_come_back_with_an_old_folder() -> No
     await cluster.end(2)
     partition = cluster.nodes[0].trees.partition_of(gone)
     floor = cluster.nodes[0].ballots.tick()
-    for slot in (0, 1):
-        node = cluster.nodes[slot]
+    for node_id in (0, 1):
+        node = cluster.nodes[node_id]
         deletion = Record(floor - 1024, floor - 1024, False, None)
-        assert isinstance(await cluster.ask(slot, Accept(gone, deletion, NONE)), Accepted)
+        assert isinstance(await cluster.ask(node_id, Accept(gone, deletion, NONE)), Accepted)
         _, ticket = await node.replica.partitions.purge(partition, floor, 0)
         await node.commits.wait(ticket)
         assert gone not in node.engine.folder.states
@@ -653,8 +653,8 @@ async def test_an_answer_to_a_question_from_before_the_bar_says_too_little() -> 
     asked_s = asyncio.get_running_loop().time()
     await asyncio.sleep(A_WHILE_S)
     cluster.nodes[2].recollection.lose("some reason")
-    for slot in (0, 1):
-        recovery.heard(slot, 1, asked_s)
+    for node_id in (0, 1):
+        recovery.heard(node_id, 1, asked_s)
     await asyncio.sleep(A_WHILE_S)
     assert cluster.nodes[2].fitness.bars == HealthFlag.RECOVERING
     cluster.network.heal()

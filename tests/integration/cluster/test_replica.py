@@ -21,8 +21,8 @@ from tests.support.in_process_cluster import Cluster, form_cluster
 KEY = b"key"
 
 
-def _record(cluster: Cluster, slot: int, value: bytes, *, weak: bool = False) -> Record:
-    ballot = cluster.nodes[slot].ballots.tick()
+def _record(cluster: Cluster, node_id: int, value: bytes, *, weak: bool = False) -> Record:
+    ballot = cluster.nodes[node_id].ballots.tick()
     return Record(ballot, ballot, weak, value)
 
 
@@ -78,7 +78,7 @@ async def test_a_weak_record_that_is_pushed_out_is_kept_aside_before_the_answer(
     strong = _record(cluster, 0, b"strong")
     await cluster.ask(0, Accept(KEY, weak, NONE))
     assert await cluster.ask(0, Accept(KEY, strong, NONE)) == Accepted(False)
-    assert cluster.nodes[0].engine.folder.kept_aside == {(KEY, weak.origin): weak}
+    assert cluster.nodes[0].engine.folder.kept_aside == {(KEY, weak.version): weak}
 
 
 async def test_what_is_restored_replaces_what_left_memory_meanwhile(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -101,7 +101,7 @@ async def test_what_is_restored_replaces_what_left_memory_meanwhile(monkeypatch:
 
     monkeypatch.setattr(node.engine, "load", load_while_others_read)
     await node.commits.wait(await node.replica.relearning.restore({KEY: settled, b"missing": None}, settled.ballot))
-    assert node.engine.folder.kept_aside == {(KEY, weak.origin): weak}
+    assert node.engine.folder.kept_aside == {(KEY, weak.version): weak}
     leaf = node.trees.leaf_of(KEY)
     assert node.trees.sum_of(leaf) == node.engine.folder.leaves[leaf] == digest(KEY, settled.ballot)
 
@@ -118,7 +118,7 @@ async def test_a_row_that_was_only_lost_is_not_thrown_away_with_what_is_restored
     node.replica.states.exclude(KEY, "its index entry has rotted")
     await node.commits.wait(await node.replica.relearning.restore({KEY: settled}, newer.ballot))
     assert node.engine.folder.states[KEY] == ReplicaState(newer.ballot, newer if is_held_by_others else weak)
-    assert node.engine.folder.kept_aside == ({(KEY, weak.origin): weak} if is_held_by_others else {})
+    assert node.engine.folder.kept_aside == ({(KEY, weak.version): weak} if is_held_by_others else {})
     assert KEY not in node.replica.states.damaged
 
 

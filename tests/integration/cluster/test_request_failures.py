@@ -56,8 +56,8 @@ class Way:
     async def ready(self) -> tuple[Cluster, list[bytes]]:
         """Three nodes, and keys that node 0 leads, all with the same replicas."""
         cluster = await form_cluster()
-        slots = cluster.topology.replicas_of(cluster.key_led_by(0))
-        keys = [key for key in MANY_KEYS if cluster.topology.replicas_of(key) == slots][:COUNT]
+        node_ids = cluster.topology.replicas_of(cluster.key_led_by(0))
+        keys = [key for key in MANY_KEYS if cluster.topology.replicas_of(key) == node_ids][:COUNT]
         if not self.is_new:
             before = (cluster.put(0, key, b"before", needed=3, level=self.level) for key in keys)
             assert all(isinstance(outcome, Written) for outcome in await asyncio.gather(*before))
@@ -124,7 +124,7 @@ async def test_what_all_replicas_have_lost_is_asked_for_again(way: Way, fate: Fa
     assert are_done(await way.ask(cluster, keys))
     again = [request for _, request in said if isinstance(request, Accept)]
     for key in keys:
-        assert len({accept.record.origin for accept in (*accepts(said), *again) if accept.key == key}) == (
+        assert len({accept.record.version for accept in (*accepts(said), *again) if accept.key == key}) == (
             0 if way.is_read else 1
         )
     found = await asyncio.gather(*(cluster.get(1, key) for key in keys))
@@ -170,13 +170,13 @@ async def test_a_lost_majority_is_told_before_anything_is_sent(way: Way) -> None
 async def test_what_was_promised_to_another_goes_its_own_way_under_its_first_origin(way: Way) -> None:
     cluster, keys = await way.ready()
     higher = cluster.nodes[2].ballots.tick(ballot_of(cluster.nodes[0].ballots.now_ms() + 1_000, 0, 2))
-    for slot in (1, 2):
-        await cluster.ask(slot, Prepare(keys[3], higher))
+    for node_id in (1, 2):
+        await cluster.ask(node_id, Prepare(keys[3], higher))
     said = watch(cluster)
     outcomes = await way.ask(cluster, keys)
     assert are_done(outcomes)
     assert {request.key for _, request in said if isinstance(request, Prepare)} == {keys[3]}
-    sent = {accept.record.origin for accept in accepts(said) if accept.key == keys[3]}
+    sent = {accept.record.version for accept in accepts(said) if accept.key == keys[3]}
     assert sent <= {cast(Written, outcomes[3]).version}
 
 

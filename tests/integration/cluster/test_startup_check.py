@@ -26,7 +26,9 @@ LONG_S = 5.0
 
 
 def verification(members: int = 3, *, began_with: int = 100) -> Verification:
-    return Verification(0, lambda: range(members), lambda slot: f"n{slot}", incarnation="mine", began_with=began_with)
+    return Verification(
+        0, lambda: range(members), lambda node_id: f"n{node_id}", incarnation="mine", began_with=began_with
+    )
 
 
 def remembered(commit_sequence: int, incarnation: str = "mine") -> Remembered:
@@ -39,9 +41,9 @@ def remembered(commit_sequence: int, incarnation: str = "mine") -> Remembered:
 @pytest.mark.parametrize(("members", "answers"), [(1, 0), (2, 1), (3, 1), (4, 2), (5, 2)])
 def test_a_majority_has_to_answer(members: int, answers: int) -> None:
     asking = verification(members)
-    for slot in range(1, answers + 1):
+    for node_id in range(1, answers + 1):
         assert asking.look() is Standing.UNVERIFIED
-        asking.answered(slot, None)
+        asking.answered(node_id, None)
     assert asking.look() is Standing.WHOLE
 
 
@@ -114,10 +116,10 @@ def test_a_copied_folder_is_older_unless_the_others_know_how_far_it_was(
 ) -> None:
     members = range(len(recalls) + 1)
     asking = Verification(
-        0, lambda: members, lambda slot: f"n{slot}", incarnation="mine", began_with=100, sets=lambda: [members]
+        0, lambda: members, lambda node_id: f"n{node_id}", incarnation="mine", began_with=100, sets=lambda: [members]
     )
-    for slot, recall in enumerate(recalls, 1):
-        asking.answered(slot, remembered(100), recall=recall)
+    for node_id, recall in enumerate(recalls, 1):
+        asking.answered(node_id, remembered(100), recall=recall)
     assert asking.standing is standing
 
 
@@ -258,11 +260,11 @@ async def settled(node: Node) -> None:
     await until(lambda: not node.fitness.bars & BARS)
 
 
-async def restart_alone(cluster: Cluster, slot: int) -> Node:
+async def restart_alone(cluster: Cluster, node_id: int) -> Node:
     """The node starts anew on its folder, and nobody answers its heartbeats."""
-    folder = await cluster.end(slot)
-    cluster.network.treat(Fate.SILENT, Heartbeat, source=slot)
-    return await cluster.begin(slot, folder)
+    folder = await cluster.end(node_id)
+    cluster.network.treat(Fate.SILENT, Heartbeat, source=node_id)
+    return await cluster.begin(node_id, folder)
 
 
 async def test_a_new_cluster_is_ready_at_once() -> None:
@@ -348,8 +350,8 @@ async def test_a_contradiction_that_comes_after_the_majority_bars_the_node_at_on
     old = deepcopy(cluster.nodes[4].engine.folder)
     old.in_use = False
     await cluster.end(4)
-    for slot in (0, 1):  # these two have forgotten it
-        cluster.nodes[slot].recollection.peers = PeerMemory(None)
+    for node_id in (0, 1):  # these two have forgotten it
+        cluster.nodes[node_id].recollection.peers = PeerMemory(None)
     cluster.nodes[2].recollection.peers.told(4, cluster.nodes[4].recollection.boot, 10_000)
     cluster.network.cut_off(2)
     cluster.network.cut_off(3)
@@ -400,7 +402,7 @@ async def test_what_is_remembered_is_on_disk_and_idle_nodes_come_to_rest() -> No
         written = PeerMemory(node.engine.folder.facts[PEERS])
         for other in cluster.nodes:
             if other is not node:
-                assert commits_heard(written, other.slot) > other.engine.commit_sequence - 2 * GROWTH_WRITTEN
+                assert commits_heard(written, other.node_id) > other.engine.commit_sequence - 2 * GROWTH_WRITTEN
     before = [node.engine.folder.facts[PEERS] for node in cluster.nodes]
     await asyncio.sleep(600)
     assert [node.engine.folder.facts[PEERS] for node in cluster.nodes] == before
@@ -421,7 +423,7 @@ async def test_every_acknowledgement_is_covered_by_what_is_remembered() -> None:
     cluster = await form_cluster()
     key = cluster.key_led_by(0)
     for node in cluster.nodes:
-        cluster.network.treat(Fate.SILENT, Heartbeat, source=node.slot)
+        cluster.network.treat(Fate.SILENT, Heartbeat, source=node.node_id)
     for number in range(5):
         before = cluster.nodes[2].engine.commit_sequence
         await cluster.put(0, key, b"%d" % number, needed=3)
@@ -438,11 +440,11 @@ async def test_a_single_member_verifies_itself() -> None:
 # -- a folder that is lost soon after it was new -----------------------------------------------------------------
 
 
-async def killed(cluster: Cluster, slot: int) -> MemoryFolder:
+async def killed(cluster: Cluster, node_id: int) -> MemoryFolder:
     """Kill -9: the folder with what is committed at this moment, and nothing of what was about to be."""
-    folder = deepcopy(cluster.nodes[slot].engine.folder)
+    folder = deepcopy(cluster.nodes[node_id].engine.folder)
     folder.in_use = False
-    await cluster.end(slot)
+    await cluster.end(node_id)
     return folder
 
 
@@ -462,10 +464,10 @@ async def test_a_folder_that_is_lost_at_once_is_noticed_by_one_that_was_killed_a
 async def test_the_question_is_answered_once_it_is_on_disk_who_asked() -> None:
     """n0's disk hangs: killed now, it would say "nothing" to the next folder of n1 as well."""
     cluster = await form_cluster(2)
-    for slot in (0, 1):
-        await cluster.end(slot)
-    for slot in (0, 1):
-        await cluster.add(slot)
+    for node_id in (0, 1):
+        await cluster.end(node_id)
+    for node_id in (0, 1):
+        await cluster.add(node_id)
     cluster.network.heal()
     cluster.nodes[0].disk.clear()
     for node in cluster.nodes:

@@ -61,9 +61,9 @@ def roots(cluster: Cluster, key: bytes) -> set[int]:
 
 
 async def is_absent(cluster: Cluster, key: bytes) -> bool:
-    for slot in range(3):
+    for node_id in range(3):
         for level in Level:
-            read = await cluster.get(slot, key, level=level)
+            read = await cluster.get(node_id, key, level=level)
             if not isinstance(read, Found) or (read.record is not None and read.record.value is not None):
                 return False
     return True
@@ -135,8 +135,8 @@ async def test_an_expired_value_goes_like_a_deletion() -> None:
     cluster = await form_cluster()
     ballot = cluster.nodes[0].ballots.tick()
     record = Record(ballot, ballot, False, b"short-lived", expires_at_ms=cluster.nodes[0].ballots.now_ms() + 60_000)
-    for slot in range(3):
-        await cluster.ask(slot, Accept(b"key", record, NONE))
+    for node_id in range(3):
+        await cluster.ask(node_id, Accept(b"key", record, NONE))
     await asyncio.sleep(PURGE_AFTER_S + 2 * PASS_S)
     assert held(cluster, b"key") == [True] * 3  # expired for two minutes only
     await asyncio.sleep(60 + 2 * PASS_S)
@@ -146,8 +146,8 @@ async def test_an_expired_value_goes_like_a_deletion() -> None:
 async def test_a_fence_outlives_its_key() -> None:
     cluster = await form_cluster()
     ballot = cluster.nodes[0].ballots.tick()
-    for slot in range(3):
-        await cluster.ask(slot, Accept(b"key", Record(ballot, ballot, False, None, fences={"lock": 7}), NONE))
+    for node_id in range(3):
+        await cluster.ask(node_id, Accept(b"key", Record(ballot, ballot, False, None, fences={"lock": 7}), NONE))
     await asyncio.sleep(LONG_AFTER_S)
     assert held(cluster, b"key") == [True] * 3
 
@@ -159,8 +159,8 @@ async def test_many_deletions_go_in_more_than_one_transaction() -> None:
     mine = [key for key in keys if partition_of(cluster, key) == 0]
     assert len(mine) > 2 * PURGE_KEYS
     for key in mine:
-        for slot in range(3):
-            await cluster.ask(slot, Accept(key, Record(ballot, ballot, False, None), NONE))
+        for node_id in range(3):
+            await cluster.ask(node_id, Accept(key, Record(ballot, ballot, False, None), NONE))
     await asyncio.sleep(LONG_AFTER_S)
     assert not any(held(cluster, key) != [False] * 3 for key in mine)
     assert {node.trees.root(0) for node in cluster.nodes} == {0}
@@ -173,8 +173,8 @@ async def test_many_deletions_go_in_more_than_one_transaction() -> None:
 LATE: dict[str, Callable[[Record], Accept]] = {
     "a strong accept": lambda old: Accept(b"key", old, NONE),
     "one that asks for the next ballot": lambda old: Accept(b"key", old, old.ballot + (1 << 10)),
-    "a weak accept": lambda old: Accept(b"key", Record(old.ballot, old.origin, True, b"old"), NONE),
-    "a weak accept that yields": lambda old: Accept(b"key", Record(old.ballot, old.origin, True, b"old"), NONE, True),
+    "a weak accept": lambda old: Accept(b"key", Record(old.ballot, old.version, True, b"old"), NONE),
+    "a weak accept that yields": lambda old: Accept(b"key", Record(old.ballot, old.version, True, b"old"), NONE, True),
 }
 
 
@@ -183,11 +183,11 @@ async def test_what_is_older_than_the_deletion_comes_too_late(kind: str) -> None
     """Repair by reads, anti-entropy and hints send one of these."""
     cluster = await form_cluster()
     old, _ = await purged_key(cluster)
-    for slot in range(3):
-        reply = await cluster.ask(slot, LATE[kind](old))
+    for node_id in range(3):
+        reply = await cluster.ask(node_id, LATE[kind](old))
         assert isinstance(reply, Refused)
         assert reply.weak  # to a weak write that says: superseded
-        assert reply.origin > old.origin
+        assert reply.version > old.version
     assert await is_absent(cluster, b"key")
     assert held(cluster, b"key") == [False] * 3
 
@@ -196,8 +196,8 @@ async def test_what_is_older_stays_away_over_a_restart() -> None:
     cluster = await form_cluster()
     old, _ = await purged_key(cluster)
     await cluster.restart_all()
-    for slot in range(3):
-        assert isinstance(await cluster.ask(slot, Accept(b"key", old, NONE)), Refused)
+    for node_id in range(3):
+        assert isinstance(await cluster.ask(node_id, Accept(b"key", old, NONE)), Refused)
     assert await is_absent(cluster, b"key")
 
 
@@ -205,7 +205,7 @@ async def test_a_record_kept_aside_that_is_older_is_forgotten_and_not_merged() -
     """As when the folder of a node that owed it comes back from a copy."""
     cluster = await form_cluster()
     old, _ = await purged_key(cluster)
-    weak = Record(old.ballot, old.origin, True, b"old")
+    weak = Record(old.ballot, old.version, True, b"old")
     for node in cluster.nodes:
         node.replica.states.keep_aside(b"key", weak, lambda: None)
     await asyncio.sleep(3)
@@ -217,7 +217,7 @@ async def test_a_hint_that_is_older_is_done_with_and_changes_nothing() -> None:
     cluster = await form_cluster()
     old, _ = await purged_key(cluster)
     hints = cluster.nodes[0].hints
-    weak = Record(old.ballot, old.origin, True, b"old")
+    weak = Record(old.ballot, old.version, True, b"old")
     assert hints.add(b"key", weak, (1, 2), False, lambda: None)
     await until(lambda: len(hints) == 0)
     assert await is_absent(cluster, b"key")
@@ -227,9 +227,9 @@ async def test_a_hint_that_is_older_is_done_with_and_changes_nothing() -> None:
 async def test_a_merge_that_was_handed_over_long_ago_settles_on_the_deletion() -> None:
     cluster = await form_cluster()
     old, _ = await purged_key(cluster)
-    weak = Record(old.ballot, old.origin, True, b"old")
-    for slot in range(3):
-        reply = await cluster.ask(slot, Forward(b"key", Merge(weak), 2, 5_000))
+    weak = Record(old.ballot, old.version, True, b"old")
+    for node_id in range(3):
+        reply = await cluster.ask(node_id, Forward(b"key", Merge(weak), 2, 5_000))
         assert isinstance(reply, Forwarded)
         assert isinstance(reply.outcome, Settled)
         assert reply.outcome.record is None
@@ -245,7 +245,7 @@ async def test_a_floor_never_stands_against_a_record() -> None:
     read = await cluster.get(0, b"key")
     assert isinstance(read, Found)
     assert read.record is not None
-    assert read.record.origin == record.origin
+    assert read.record.version == record.version
 
 
 # -- what holds a floor back ----------------------------------------------------------------------------------------
@@ -346,8 +346,8 @@ async def sealed(cluster: Cluster, key: bytes) -> int:
     partition = partition_of(cluster, key)
     floor = old_floor(cluster)
     for request in (Gate(partition, floor), Confirm(partition, floor)):
-        for slot in range(3):
-            answer = await cluster.ask(slot, request)
+        for node_id in range(3):
+            answer = await cluster.ask(node_id, request)
             assert isinstance(answer, Gated)
             assert answer.is_clear, answer.reason
     return floor
@@ -489,8 +489,8 @@ async def test_a_replica_that_restarts_before_it_could_purge_does_so_with_the_ne
     await deleted_key(cluster)
     partition = partition_of(cluster, b"key")
     floor = await sealed(cluster, b"key")
-    for slot in (0, 1):
-        assert isinstance(await cluster.ask(slot, Purge(partition, floor)), Purged)
+    for node_id in (0, 1):
+        assert isinstance(await cluster.ask(node_id, Purge(partition, floor)), Purged)
     folder = await cluster.end(2)
     node = await cluster.begin(2, folder)
     await until(lambda: not node.fitness.bars)
@@ -624,7 +624,7 @@ async def test_a_paused_member_holds_a_floor_back_though_it_seems_alive() -> Non
     cluster.network.treat(Fate.SILENT, Gate, Confirm, Purge, target=2)
     await asyncio.sleep(5 * PASS_S)
     assert held(cluster, b"key") == [True] * 3
-    if cluster.topology.replica_slots[partition_of(cluster, b"key")][0] != 2:
+    if cluster.topology.replica_ids[partition_of(cluster, b"key")][0] != 2:
         assert "n2 did not answer" in why(cluster, b"key")
     cluster.network.heal()
     await asyncio.sleep(3 * PASS_S)

@@ -26,7 +26,7 @@ SLOW_S = 0.03
 async def with_two_keys() -> tuple[Cluster, list[bytes]]:
     """Return a cluster and two keys with different primaries, which hold b"old"."""
     cluster = await form_cluster()
-    keys = sorted([*keys_of(cluster, 1, slot=0), *keys_of(cluster, 1, slot=1)])
+    keys = sorted([*keys_of(cluster, 1, node_id=0), *keys_of(cluster, 1, node_id=1)])
     await put_all(cluster, keys, b"old")
     await asyncio.sleep(TURN_S)
     return cluster, keys
@@ -112,7 +112,7 @@ async def test_an_attempt_does_not_commit_if_a_write_has_replaced_one_of_its_int
 
     def write_over_the_intent() -> None:
         if not done:
-            done.extend(cluster.nodes[slot].on_request(overwrite, 0, lambda *_: None, 0) for slot in (1, 2))
+            done.extend(cluster.nodes[node_id].on_request(overwrite, 0, lambda *_: None, 0) for node_id in (1, 2))
 
     cluster.network.treat(Fate.DELIVERED, DigestRead, then=write_over_the_intent)
     assert isinstance(await write_new(cluster, keys), Ended)

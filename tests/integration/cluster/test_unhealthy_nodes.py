@@ -185,9 +185,9 @@ async def test_peers_refuse_a_node_that_does_not_know_that_its_clock_is_off() ->
     assert isinstance(await sent(bad, 1, Forward(key, Put(b"taken", ""), 2, 500)), Forwarded)
 
 
-async def sent(node: ClusterNode, slot: int, request: object) -> object:
+async def sent(node: ClusterNode, node_id: int, request: object) -> object:
     answered: asyncio.Future[object] = asyncio.get_running_loop().create_future()
-    node.context.transport.send(slot, request, lambda _, answer: answered.set_result(answer))  # type: ignore[arg-type]
+    node.context.transport.send(node_id, request, lambda _, answer: answered.set_result(answer))  # type: ignore[arg-type]
     return await answered
 
 
@@ -200,10 +200,10 @@ def afar(value: bytes, *, weak: bool, ahead_ms: int = HOUR_MS) -> Record:
     return Record(ballot, ballot, weak, value)
 
 
-async def hold(cluster: Cluster, record: Record, *slots: int) -> None:
+async def hold(cluster: Cluster, record: Record, *node_ids: int) -> None:
     """These replicas take the record; then all nodes are started anew, so that no clock remembers it."""
-    for slot in slots:
-        assert isinstance(await cluster.ask(slot, Accept(KEY, record, NONE)), Accepted)
+    for node_id in node_ids:
+        assert isinstance(await cluster.ask(node_id, Accept(KEY, record, NONE)), Accepted)
     await cluster.restart_all()
     await soon()
 
@@ -228,7 +228,7 @@ async def test_a_record_from_afar_is_read_overwritten_and_deleted(weak: bool, le
             found = await cluster.get(reader, KEY)
             assert isinstance(found, Found)
             assert found.record is not None
-            assert (found.record.value, found.record.origin) == (value, written.version)
+            assert (found.record.value, found.record.version) == (value, written.version)
 
 
 @pytest.mark.parametrize("needed", [1, 2])
@@ -265,8 +265,8 @@ async def test_who_reads_a_record_from_afar_writes_above_it() -> None:
     cluster = await form_cluster(4)
     key = cluster.key_without(3)
     record = afar(b"afar", weak=True)
-    for slot in cluster.topology.replicas_of(key)[:2]:
-        await cluster.ask(slot, Accept(key, record, NONE))
+    for node_id in cluster.topology.replicas_of(key)[:2]:
+        await cluster.ask(node_id, Accept(key, record, NONE))
     await cluster.restart_all()
     await soon()
     cluster.network.treat(Fate.UNSENT, Accept)  # or the read's repair would tell all replicas
@@ -274,7 +274,7 @@ async def test_who_reads_a_record_from_afar_writes_above_it() -> None:
     cluster.network.heal()
     written = await cluster.put(3, key, b"new", level=Level.WEAK)
     assert isinstance(written, Written)
-    assert written.version > record.origin
+    assert written.version > record.version
 
 
 async def test_a_coordinator_writes_above_what_lies_in_its_own_replica() -> None:
@@ -285,7 +285,7 @@ async def test_a_coordinator_writes_above_what_lies_in_its_own_replica() -> None
     assert isinstance(await cluster.ask(0, Read(KEY, True)), Held)  # now it is in memory
     written = await cluster.put(0, KEY, b"new", level=Level.WEAK)
     assert isinstance(written, Written)
-    assert written.version > record.origin
+    assert written.version > record.version
 
 
 async def test_a_late_refusal_tells_the_clock() -> None:
@@ -297,7 +297,7 @@ async def test_a_late_refusal_tells_the_clock() -> None:
     await soon()
     second = await cluster.put(1, KEY, b"second", level=Level.WEAK)
     assert isinstance(second, Written)
-    assert second.version > record.origin
+    assert second.version > record.version
 
 
 async def test_a_newer_write_of_a_clock_that_is_allowed_supersedes_as_ever() -> None:
@@ -310,8 +310,8 @@ async def test_a_newer_write_of_a_clock_that_is_allowed_supersedes_as_ever() -> 
 async def test_a_ballot_from_beyond_a_year_is_taken_by_nobody() -> None:
     cluster = await form_cluster()
     record = afar(b"never", weak=True, ahead_ms=AHEAD_MS_MAX + 86_400_000)
-    for slot in range(3):
-        assert isinstance(await cluster.ask(slot, Accept(KEY, record, NONE)), Unhealthy)
+    for node_id in range(3):
+        assert isinstance(await cluster.ask(node_id, Accept(KEY, record, NONE)), Unhealthy)
     written = await cluster.put(0, KEY, b"now", level=Level.WEAK, needed=3)
     assert isinstance(written, Written)
     assert written.version < ballot_of(WALL_START_MS + HOUR_MS, 0, 0)
@@ -341,16 +341,16 @@ async def test_what_was_acknowledged_with_a_wrong_clock_before_anybody_could_tel
             found = await cluster.get(reader, KEY)
             assert isinstance(found, Found)
             assert found.record is not None
-            assert (found.record.value, found.record.origin) == (next_level.encode(), written.version)
+            assert (found.record.value, found.record.version) == (next_level.encode(), written.version)
 
 
 # -- a full disk -------------------------------------------------------------------------------------------------------
 
 
 @asynccontextmanager
-async def full(cluster: Cluster, slot: int, free: int = RESERVE_BYTES - 1) -> AsyncIterator[None]:
+async def full(cluster: Cluster, node_id: int, free: int = RESERVE_BYTES - 1) -> AsyncIterator[None]:
     """The disk of that node has only so much room left."""
-    folder = cluster.nodes[slot].engine.folder
+    folder = cluster.nodes[node_id].engine.folder
     folder.bytes_free = free
     await asyncio.sleep(2 * INTERVAL_S + SOON_S)
     yield
@@ -421,13 +421,13 @@ async def test_a_full_disk_is_not_filled_with_words_about_it(monkeypatch: pytest
 async def test_deletions_and_locks_go_on_where_disks_are_full(are_full: list[int]) -> None:
     """On all replicas at once: a disk gets no room from what only the others have deleted."""
     cluster = await form_cluster()
-    keys = [cluster.key_led_by(slot) for slot in range(3)]
+    keys = [cluster.key_led_by(node_id) for node_id in range(3)]
     for key in keys:
         await cluster.put(1, key, b"large", needed=3)
     holder = Locker(cluster, "holder")
     assert isinstance(await holder.acquire(0, "job"), LockGranted)
-    for slot in are_full:
-        cluster.nodes[slot].engine.folder.bytes_free = RESERVE_BYTES - 1
+    for node_id in are_full:
+        cluster.nodes[node_id].engine.folder.bytes_free = RESERVE_BYTES - 1
     await asyncio.sleep(2 * INTERVAL_S + SOON_S)
     for at, level in enumerate(LEVELS):
         deleted = await cluster.put(at, keys[at], None, level=level, needed=3)
@@ -447,8 +447,8 @@ async def test_a_strong_read_settles_through_the_nodes_that_have_room(unsettled_
     await cluster.put(0, key, b"settled", needed=3)
     async with full(cluster, 0):
         unsettled = await cluster.leave_unsettled(unsettled_at, key, b"unsettled")
-        for slot in (1, 2):
-            await cluster.ask(slot, Prepare(key, cluster.nodes[slot].ballots.tick(unsettled.ballot)))
+        for node_id in (1, 2):
+            await cluster.ask(node_id, Prepare(key, cluster.nodes[node_id].ballots.tick(unsettled.ballot)))
         cluster.network.treat(Fate.LOST, Read, target=3 - unsettled_at)  # so that the unsettled one is seen
         cluster.network.treat(Fate.LOST, Prepare, target=0)  # else what it has may be settled as well
         read = await cluster.get(at, key)

@@ -92,8 +92,8 @@ async def test_what_was_refused_and_not_merged_is_kept_aside() -> None:
     cluster = await form_cluster(4)
     outsider = cluster.nodes[3]
     key = cluster.key_without(3)
-    for slot in cluster.topology.replicas_of(key):
-        await cluster.ask(slot, Prepare(key, cluster.nodes[slot].ballots.tick() + ONE_HOUR))
+    for node_id in cluster.topology.replicas_of(key):
+        await cluster.ask(node_id, Prepare(key, cluster.nodes[node_id].ballots.tick() + ONE_HOUR))
     outsider.context.submit = _no_room
     outcome = await cluster.put(3, key, b"refused", level=Level.WEAK, timeout_s=1)
     assert isinstance(outcome, Unknown)
@@ -107,8 +107,8 @@ async def test_a_write_renews_its_key_once_at_a_time() -> None:
     """
     cluster = await form_cluster(5, replicas=5)
     primary, *_, fourth, fifth = cluster.topology.replicas_of(KEY)
-    for slot in (fourth, fifth):
-        cluster.network.treat(Fate.LOST, Accept, Prepare, target=slot)
+    for node_id in (fourth, fifth):
+        cluster.network.treat(Fate.LOST, Accept, Prepare, target=node_id)
     renewals = Renewals(cluster.nodes[primary].context)
     outcome = await cluster.put(primary, KEY, b"value", needed=5, timeout_s=3)
     assert isinstance(outcome, Unknown)

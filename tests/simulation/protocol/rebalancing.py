@@ -32,7 +32,7 @@ from kvstore.cluster.protocol.proposer import Chosen, Proposer, Refuted, accept_
 from kvstore.cluster.protocol.quorum import Quorum, VoteResult, Votes, quorum_of
 from kvstore.cluster.protocol.reader import Agreed, StrongRead
 from kvstore.cluster.protocol.steps import Pause, Replies, SendRequest
-from kvstore.storage.ballot import NONE, SLOT_BITS
+from kvstore.storage.ballot import NODE_ID_BITS, NONE
 from kvstore.storage.record import Record, ReplicaState
 from tests.simulation.protocol.linearizable import Call
 
@@ -179,7 +179,7 @@ class MovingWorld:
             if self.random.random() < self.options.rests:
                 return
             size = self.options.sizes[(self.count(Phase.DONE) + 1) % len(self.options.sizes)]
-            free = [slot for slot in range(NODES) if not (self.options.are_disjoint and slot in homes)]
+            free = [node_id for node_id in range(NODES) if not (self.options.are_disjoint and node_id in homes)]
             self._commit(Phase.ADMITTING, homes, tuple(self.random.sample(free, size)))
             return
         others = move.placement[0]
@@ -227,20 +227,20 @@ class MovingWorld:
         answers = yield AskOneSet(request, majority(len(new)), new)
         return sum(type(answer) is request.grant for _, answer in answers) >= majority(len(new))
 
-    def _enter(self, slot: int, topology: Topology) -> None:
+    def _enter(self, node_id: int, topology: Topology) -> None:
         """This node learns of the epoch. It may drop the key now, later, or not before it holds it again."""
-        node = self.nodes[slot]
+        node = self.nodes[node_id]
         if topology.epoch <= node.topology.epoch:
             return
         node.topology = topology
-        if not topology.keeps(slot, 0) and self.random.random() < 0.7:
+        if not topology.keeps(node_id, 0) and self.random.random() < 0.7:
             node.state = ReplicaState()
 
     def _votes(self, topology: Topology) -> Votes:
         if self.rules.counts_the_old and self.rules.counts_the_new:
             return topology.votes_of(KEY)
         counted = set(topology.sets[0][0 if self.rules.counts_the_old else -1])
-        return lambda slots: len(counted.intersection(slots))
+        return lambda node_ids: len(counted.intersection(node_ids))
 
     # -- calls -------------------------------------------------------------------------------------------------
 
@@ -258,8 +258,8 @@ class MovingWorld:
         self._start(node, self._read(node, topology) if kind == "read" else self._change(node, topology, put), call)
 
     def tick(self, node: int, above: int = NONE) -> int:
-        self.nodes[node].clock = max(self.nodes[node].clock, above >> SLOT_BITS) + self.random.choice(STRIDES)
-        return (self.nodes[node].clock << SLOT_BITS) | node
+        self.nodes[node].clock = max(self.nodes[node].clock, above >> NODE_ID_BITS) + self.random.choice(STRIDES)
+        return (self.nodes[node].clock << NODE_ID_BITS) | node
 
     def _change(self, node: int, topology: Topology, change: Change) -> Steps:
         proposer = Proposer(
@@ -282,8 +282,8 @@ class MovingWorld:
 
     def _read(self, node: int, topology: Topology) -> Steps:
         needed = topology.majority
-        slots = topology.replicas_of(KEY)
-        first = tuple(self.random.sample(slots, self.random.randint(needed, len(slots))))
+        node_ids = topology.replicas_of(KEY)
+        first = tuple(self.random.sample(node_ids, self.random.randint(needed, len(node_ids))))
         read = StrongRead(KEY, majority=needed, needed=needed, first=first, votes=self._votes(topology))
         end = yield from self._attempts(node, read.run())
         if end is None:
@@ -323,17 +323,19 @@ class MovingWorld:
         except StopIteration as end:
             self._end(talk, *end.value)
             return
-        slots = ask.slots or talk.topology.replicas_of(KEY)
+        node_ids = ask.node_ids or talk.topology.replicas_of(KEY)
         votes = len if type(ask) is AskOneSet else self._votes(talk.topology)
-        talk.ask, talk.quorum, talk.answers = ask, quorum_of(ask.needed, slots, votes), []
-        for slot in self.random.sample(slots, len(slots)):
-            is_cut = self.options.are_apart and slot != talk.node and max(slot, talk.node) < self.options.coordinators
+        talk.ask, talk.quorum, talk.answers = ask, quorum_of(ask.needed, node_ids, votes), []
+        for node_id in self.random.sample(node_ids, len(node_ids)):
+            is_cut = (
+                self.options.are_apart and node_id != talk.node and max(node_id, talk.node) < self.options.coordinators
+            )
             if is_cut or self.random.random() < self.options.loss:
-                self.events.append(("answer", talk, ask, slot, None))
+                self.events.append(("answer", talk, ask, node_id, None))
                 continue
-            self.events.append(("request", talk, ask, slot))
+            self.events.append(("request", talk, ask, node_id))
             if self.random.random() < self.options.duplicate:
-                self.events.append(("duplicate", talk, ask, slot))
+                self.events.append(("duplicate", talk, ask, node_id))
 
     def _end(self, talk: Talk, outcome: str, record: Record | None) -> None:
         self.now += 1
@@ -342,22 +344,22 @@ class MovingWorld:
         talk.call.outcome = outcome
         if record is not None:
             talk.call.seen = record.value.decode()
-            if self.seen[-1][1] != record.origin:
-                self.seen.append((talk.call.seen, record.origin))
+            if self.seen[-1][1] != record.version:
+                self.seen.append((talk.call.seen, record.version))
 
     def _deliver(self, event: tuple[Any, ...]) -> None:
-        kind, talk, ask, slot, *rest = event
+        kind, talk, ask, node_id, *rest = event
         if kind == "answer":
-            self._answer(talk, ask, slot, *rest)
+            self._answer(talk, ask, node_id, *rest)
             return
-        answer = self._handle(slot, talk.topology, ask.request)
+        answer = self._handle(node_id, talk.topology, ask.request)
         if kind == "request":
             is_lost = self.random.random() < self.options.loss
-            self.events.append(("answer", talk, ask, slot, None if is_lost else answer))
+            self.events.append(("answer", talk, ask, node_id, None if is_lost else answer))
 
-    def _handle(self, slot: int, topology: Topology, request: object) -> object:
-        self._enter(slot, topology)
-        node = self.nodes[slot]
+    def _handle(self, node_id: int, topology: Topology, request: object) -> object:
+        self._enter(node_id, topology)
+        node = self.nodes[node_id]
         if self.rules.minds_epochs and not node.topology.serves(topology.epoch):
             return WrongEpoch(node.topology.epoch, b"")
         if isinstance(request, Listing):
@@ -369,14 +371,14 @@ class MovingWorld:
         node.state = decision.state
         return decision.reply
 
-    def _answer(self, talk: Talk, ask: SendRequest, slot: int, answer: Any) -> None:
+    def _answer(self, talk: Talk, ask: SendRequest, node_id: int, answer: Any) -> None:
         if isinstance(answer, WrongEpoch):
             self._enter(talk.node, self.topologies[answer.epoch])
         if talk.ask is not ask or talk.quorum is None:
             return
         if answer is not None:
-            talk.answers.append((slot, answer))
-        if talk.quorum.add(type(answer) is ask.request.grant, slot) is VoteResult.PENDING:
+            talk.answers.append((node_id, answer))
+        if talk.quorum.add(type(answer) is ask.request.grant, node_id) is VoteResult.PENDING:
             return
         talk.quorum = None
         if self.random.random() < self.options.crash:

@@ -104,9 +104,9 @@ class RecordingProposer(Proposer):
 class Node:
     """A replica and a primary. It chooses among the three ways to propose as Primary._propose does."""
 
-    def __init__(self, world, slot):
+    def __init__(self, world, node_id):
         self.world = world
-        self.slot = slot
+        self.node_id = node_id
         self.offset_ms = world.random.randrange(CLOCK_OFFSET_MS_MAX)
         self.state = ReplicaState()
         self.floor = NONE
@@ -119,8 +119,8 @@ class Node:
         return self.world.now_ms / 1000
 
     def _start(self, ceiling_ms):
-        self.ballots = BallotClock(self, self.slot, ceiling_ms, lambda _, done: done())
-        self.unprepared = UnpreparedPuts(self.ballots, self.slot, CLOCK_OFFSET_MS_MAX / 1000)
+        self.ballots = BallotClock(self, self.node_id, ceiling_ms, lambda _, done: done())
+        self.unprepared = UnpreparedPuts(self.ballots, self.node_id, CLOCK_OFFSET_MS_MAX / 1000)
         self.prepared = PreparedBallots(lambda _: self.state)
         self.floor_before_start = self.ballots.since(PURGE_AFTER_MS - CLOCK_OFFSET_MS_MAX)
         self.seal = NONE
@@ -146,7 +146,7 @@ class Node:
             decision = acceptor.sealed(self.state, request, self.seal) or acceptor.accept(self.state, request)
         self.state = decision.state
         if self.state.record is not None:
-            self.world.note_accepted(self.slot, self.state.ballot)
+            self.world.note_accepted(self.node_id, self.state.ballot)
         return decision.reply
 
     def purge(self):
@@ -218,11 +218,11 @@ class Node:
             return
         self.ask = step
         self._answers = []
-        self.world.messages += [(self, step, slot) for slot in SLOTS]
+        self.world.messages += [(self, step, node_id) for node_id in SLOTS]
 
-    def on_answer(self, ask, slot, answer):
+    def on_answer(self, ask, node_id, answer):
         if ask is self.ask:
-            self._answers.append((slot, answer))
+            self._answers.append((node_id, answer))
             granted = sum(type(one) is ask.request.grant for _, one in self._answers)
             if granted >= QUORUM or len(self._answers) - granted > len(SLOTS) - QUORUM:
                 self._advance(self._answers)
@@ -245,7 +245,7 @@ class World:
         self.options = options
         self.acceptor = Acceptor()
         self.now_ms = EPOCH_MS + 1_000_000_000
-        self.nodes = [Node(self, slot) for slot in SLOTS]
+        self.nodes = [Node(self, node_id) for node_id in SLOTS]
         self.now_ms += 2 * CLOCK_OFFSET_MS_MAX
         self.clients = [Client(name) for name in range(3)]
         self.writes = []
@@ -291,7 +291,7 @@ class World:
         request = self.random.choice(self.clients).issue(source.wall_ms())
         conditions = {
             "create": Condition(ConditionKind.IF_ABSENT),
-            "swap": Condition(ConditionKind.IF_VERSION, source.state.origin or 1),
+            "swap": Condition(ConditionKind.IF_VERSION, source.state.version or 1),
         }
         if kind in conditions:
             change = Put(value, "", conditions[kind], request=request)
@@ -315,19 +315,19 @@ class World:
 
     def _deliver(self):
         for _ in range(min(2, len(self.messages))):
-            sender, ask, slot = self.messages.pop(self.random.randrange(len(self.messages)))
+            sender, ask, node_id = self.messages.pop(self.random.randrange(len(self.messages)))
             if self.random.random() >= self.options.loss:
-                sender.on_answer(ask, slot, self.nodes[slot].handle(ask.request))
+                sender.on_answer(ask, node_id, self.nodes[node_id].handle(ask.request))
                 continue
-            self.delayed.append((slot, ask.request))
+            self.delayed.append((node_id, ask.request))
             if self.random.random() < 0.5:  # Only the response is lost, and the request may arrive once more.
-                self.nodes[slot].handle(ask.request)
-            sender.on_answer(ask, slot, NoReply(sent=True))
+                self.nodes[node_id].handle(ask.request)
+            sender.on_answer(ask, node_id, NoReply(sent=True))
 
     def _deliver_late(self):
         if self.delayed:
-            slot, request = self.delayed.pop(self.random.randrange(len(self.delayed)))
-            self.nodes[slot].handle(request)
+            node_id, request = self.delayed.pop(self.random.randrange(len(self.delayed)))
+            self.nodes[node_id].handle(request)
 
     def _write_back(self):
         source, target = self.random.sample(self.nodes, 2)
@@ -360,14 +360,14 @@ class World:
         """Record that this ballot contains the writes of `base`, and the attempt too if it made a new record."""
         contents = () if base is None else self._contents.get(base.ballot, ())
         if record is not None and attempt.change.request is not None:
-            contents += (Application(attempt, record.origin, base and base.value),)
+            contents += (Application(attempt, record.version, base and base.value),)
         self._contents[ballot] = contents
 
-    def note_accepted(self, slot, ballot):
+    def note_accepted(self, node_id, ballot):
         voters = self._accepted_by[ballot]
-        if slot in voters:
+        if node_id in voters:
             return
-        voters.add(slot)
+        voters.add(node_id)
         for application in self._contents[ballot] if len(voters) == QUORUM else ():
             request = application.attempt.change.request
             if self._effective.setdefault(request, application) is not application:
@@ -384,7 +384,7 @@ class World:
             self.counts["refusals"] += 1
             return
         truth = self._effective.get(request)
-        if truth is None or truth.version != (outcome.version if type(outcome) is Written else outcome.origin):
+        if truth is None or truth.version != outcome.version:
             raise Violation(f"{request} got {outcome}, but what took effect is {truth}")
         if type(outcome) is Edited:
             expected = b"%d" % (int(truth.replaced or 0) + 1) if type(change.action) is Add else truth.replaced

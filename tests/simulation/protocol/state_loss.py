@@ -20,7 +20,7 @@ from kvstore.cluster.protocol.proposer import Refuted
 from kvstore.cluster.protocol.repair_messages import Inventoried, Inventory, PromiseRaised, RaisePromise
 from kvstore.cluster.protocol.steps import Pause, Propose, Replies, SendRequest
 from kvstore.cluster.recovery.plan import Copy, compare, copies_of
-from kvstore.storage.ballot import NONE, SLOT_BITS
+from kvstore.storage.ballot import NODE_ID_BITS, NONE
 from kvstore.storage.engine import Row
 from kvstore.storage.fences import digest_of
 from kvstore.storage.record import Record, ReplicaState
@@ -33,14 +33,14 @@ Steps = Generator[SendRequest, Replies, tuple[str, Any]]
 class Recovery:
     """Ours, on one key. A mutant leaves something out."""
 
-    def __init__(self, world: ForgetfulWorld, slot: int) -> None:
+    def __init__(self, world: ForgetfulWorld, node_id: int) -> None:
         self.world = world
-        self.slot = slot
-        self.replica = world.replicas[slot]
-        self.others = tuple(other for other in range(REPLICAS) if other != slot)
+        self.node_id = node_id
+        self.replica = world.replicas[node_id]
+        self.others = tuple(other for other in range(REPLICAS) if other != node_id)
 
     def run(self) -> Steps:
-        ballot = self.world.above_all(self.slot)
+        ballot = self.world.above_all(self.node_id)
         floors = yield from self._all(RaisePromise(0, ballot), PromiseRaised)
         floor = max(answer.floor for answer in floors)
         listed = yield from self._all(Inventory(0, None, 9), Inventoried)
@@ -71,14 +71,14 @@ class Recovery:
             self.replica.keep(decision.displaced)
 
     def _all(
-        self, request: Request, kind: type, slots: tuple[int, ...] = ()
+        self, request: Request, kind: type, node_ids: tuple[int, ...] = ()
     ) -> Generator[SendRequest, Replies, list[Any]]:
         """The answers of all of them, asked again until they come."""
-        slots = slots or self.others
+        node_ids = node_ids or self.others
         while True:
-            answers = yield SendRequest(request, len(slots), slots)
+            answers = yield SendRequest(request, len(node_ids), node_ids)
             granted = [answer for _, answer in answers if type(answer) is kind]
-            if len(granted) == len(slots):
+            if len(granted) == len(node_ids):
                 return granted
 
     def _settle(self, above: int) -> Generator[SendRequest, Replies, Record | None]:
@@ -87,7 +87,7 @@ class Recovery:
                 KEY,
                 SETTLE,
                 majority=MAJORITY,
-                tick=lambda lower: self.world.tick(self.slot, max(lower, above)),
+                tick=lambda lower: self.world.tick(self.node_id, max(lower, above)),
                 prepared=PreparedBallots(lambda _: None),
             ).run()
             answers: Replies | None = None
@@ -97,7 +97,7 @@ class Recovery:
                 except StopIteration as end:
                     settled: Refuted = end.value
                     return settled.record
-                answers = [] if isinstance(step, Pause) else (yield msgspec.structs.replace(step, slots=self.others))
+                answers = [] if isinstance(step, Pause) else (yield msgspec.structs.replace(step, node_ids=self.others))
 
 
 class VotesAfterAmnesia(Recovery):
@@ -134,7 +134,7 @@ class ListsBeforeThePromise(Recovery):
 
     def run(self) -> Steps:
         listed = yield from self._all(Read(KEY, value=True), Held)
-        ballot = self.world.above_all(self.slot)
+        ballot = self.world.above_all(self.node_id)
         yield from self._all(RaisePromise(0, ballot), PromiseRaised)
         self.restore(newest([answer.record for answer in listed]), ballot)
         return "recovered", None
@@ -153,7 +153,7 @@ class WitnessReplica(Replica):
             if record is None:
                 return Inventoried([], complete=True)
             of_fences = digest_of(record.fences)
-            row = Row(KEY, self.state.promised, record.ballot, record.origin, record.value is None, 0, of_fences)
+            row = Row(KEY, self.state.promised, record.ballot, record.version, record.value is None, 0, of_fences)
             return Inventoried([row], complete=True)
         return super().handle(request, *more)
 
@@ -175,10 +175,10 @@ class ForgetfulWorld(World):
         self._excused = NONE  # weak writes up to here, acknowledged or about to be, may have had their one copy there
         self._earlier: list[list[ReplicaState]] = [[ReplicaState()] for _ in range(REPLICAS)]
 
-    def above_all(self, slot: int) -> int:
+    def above_all(self, node_id: int) -> int:
         """No ballot that was given out is above this one: the clocks, and twice what they may be apart."""
-        self.clocks[slot] = max(self.clocks) + 1
-        return (self.clocks[slot] << SLOT_BITS) | slot
+        self.clocks[node_id] = max(self.clocks) + 1
+        return (self.clocks[node_id] << NODE_ID_BITS) | node_id
 
     def _deliver(self, event: tuple[Any, ...]) -> None:
         if self.barred is None and self.random.random() < self.amnesia:
@@ -192,23 +192,23 @@ class ForgetfulWorld(World):
             self.events.append(("answer", *rest[:3], Unhealthy("it recovers")))
             return
         super()._deliver(event)
-        for slot, replica in enumerate(self.replicas):
-            if replica.state is not self._earlier[slot][-1] and slot != self.barred:
-                self._earlier[slot].append(replica.state)
+        for node_id, replica in enumerate(self.replicas):
+            if replica.state is not self._earlier[node_id][-1] and node_id != self.barred:
+                self._earlier[node_id].append(replica.state)
 
-    def _forget(self, slot: int) -> None:
+    def _forget(self, node_id: int) -> None:
         """Its folder is empty, or an older one; its process dies with what it was about."""
-        self._restart(slot)
-        replica = self.replicas[slot]
-        earlier = self._earlier[slot]
+        self._restart(node_id)
+        replica = self.replicas[node_id]
+        earlier = self._earlier[node_id]
         replica.state = ReplicaState() if self.random.random() < 0.5 else self.random.choice(earlier)
         if replica.state.record is None:
             replica.raise_floor(replica.floor)
-        self._earlier[slot] = [replica.state]
+        self._earlier[node_id] = [replica.state]
         replica.kept_aside.clear()
-        self._excused = (max(self.clocks) + 1) << SLOT_BITS
+        self._excused = (max(self.clocks) + 1) << NODE_ID_BITS
         self.forgotten += 1
-        self.barred = slot
+        self.barred = node_id
         self._begin_recovery()
 
     def _begin_recovery(self) -> None:
@@ -240,5 +240,5 @@ class ForgetfulWorld(World):
         if self.barred is not None:
             self._alone(self.recovery(self, self.barred).run())
             self.barred = None
-        self.acknowledged = [origin for origin in self.acknowledged if origin > self._excused]
+        self.acknowledged = [version for version in self.acknowledged if version > self._excused]
         return super().converges()

@@ -19,7 +19,7 @@ from kvstore.cluster.protocol.proposer import (
     straight_accept,
 )
 from kvstore.cluster.protocol.steps import SendRequest
-from kvstore.storage.ballot import NONE, SLOT_BITS
+from kvstore.storage.ballot import NODE_ID_BITS, NONE
 from kvstore.storage.record import Record
 from tests.simulation.protocol.test_random_schedules import PRESETS, holds
 from tests.simulation.protocol.world import Rules
@@ -43,19 +43,19 @@ class Straight(Proposer):
         if accept is None:
             self._prepared.put(self.key, *prepared)
             return (yield from super().run())
-        self.sent = accept.record.origin
+        self.sent = accept.record.version
         # As a replica that leaves it out ends the waiting, whatever others say: sometimes at the first that grants it.
-        enough = 1 if (accept.record.ballot >> SLOT_BITS) % 3 == 0 else self.majority
+        enough = 1 if (accept.record.ballot >> NODE_ID_BITS) % 3 == 0 else self.majority
         return (yield from self._send(accept, enough))
 
     def _send(self, accept: Accept, enough: int) -> Steps:
         answers = yield SendRequest(accept, enough)
-        took = [(slot, answer) for slot, answer in answers if isinstance(answer, Accepted)]
+        took = [(node_id, answer) for node_id, answer in answers if isinstance(answer, Accepted)]
         if len(took) < self.majority:
             return (yield from self.carry_on(accept))
         if all(answer.promised_next for _, answer in took):
             self._prepared.put(self.key, accept.next_ballot, accept.record)
-        return Chosen(accept.record, tuple(slot for slot, _ in took))
+        return Chosen(accept.record, tuple(node_id for node_id, _ in took))
 
 
 class First(Straight):
@@ -75,7 +75,7 @@ class First(Straight):
             return (yield from super().run())
         assert isinstance(change, Put)
         accept = accept_after_promises(self.key, change, ballot, self._tick(ballot))
-        self.sent = accept.record.origin
+        self.sent = accept.record.version
         return (yield from self._send(accept, self.majority))
 
     def is_plain_put(self, change: Change | Compute) -> bool:
@@ -94,7 +94,9 @@ class Comparing(Straight):
             return (yield from super().run())
         ballot = self._tick(NONE)
         answers = yield SendRequest(Prepare(self.key, ballot), self.majority, grants=_is_plain)
-        summaries = {slot: summary_of(answer.record, answer.floor) for slot, answer in answers if _is_plain(answer)}
+        summaries = {
+            node_id: summary_of(answer.record, answer.floor) for node_id, answer in answers if _is_plain(answer)
+        }
         prepared = self.prepared_from(ballot, list(summaries.values()))
         if len(summaries) < self.majority or prepared is None:
             return (yield from super().run())
@@ -103,7 +105,7 @@ class Comparing(Straight):
         if accept is None:
             self._prepared.put(self.key, *prepared)
             return (yield from Proposer.run(self, tuple(summaries)))
-        self.sent = accept.record.origin
+        self.sent = accept.record.version
         return (yield from self._send(accept, self.majority))
 
     def prepared_from(self, ballot: int, summaries: list[Summary]) -> Prepared | None:
@@ -139,7 +141,7 @@ class Blind(Straight):
         assert isinstance(change, Put)
         ballot = self._tick(NONE)
         accept = accept_after_promises(self.key, change, ballot, self._tick(ballot))
-        self.sent = accept.record.origin
+        self.sent = accept.record.version
         return (yield from self._send(accept, self.majority))
 
     def may_go_blind(self, change: Change | Compute) -> bool:

@@ -173,7 +173,7 @@ class MergeUnderAnOlderBallot(Proposer):
 
 class SupersededByAnything(WeakWrite):
     def is_taken(self, answer: PeerResult) -> bool:
-        return super().is_taken(answer) or (isinstance(answer, Refused) and answer.origin >= self.record.origin)
+        return super().is_taken(answer) or (isinstance(answer, Refused) and answer.version >= self.record.version)
 
 
 class ReadWithoutWriteBack(StrongRead):
@@ -268,7 +268,7 @@ class MarkIsAWrite(Settle):
 
     def marked(self, base: Record | None, ballot: int, floor: int) -> Record | None:
         marked = super().marked(base, ballot, floor)
-        return marked if marked is base or marked is None else msgspec.structs.replace(marked, origin=ballot)
+        return marked if marked is base or marked is None else msgspec.structs.replace(marked, version=ballot)
 
 
 class MarkOfNothingIsADeletion(Settle):

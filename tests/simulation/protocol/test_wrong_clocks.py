@@ -14,7 +14,7 @@ import pytest
 
 from kvstore.cluster.protocol.messages import PeerResult
 from kvstore.cluster.protocol.weak_write import Outrun, Taken, WeakWrite
-from kvstore.storage.ballot import NONE, SLOT_BITS
+from kvstore.storage.ballot import NODE_ID_BITS, NONE
 from kvstore.storage.record import Record
 from tests.simulation.protocol.linearizable import is_linearizable
 from tests.simulation.protocol.world import KEY, MAJORITY, REPLICAS, Options, Rules, World
@@ -50,8 +50,8 @@ class WrongClockWorld(World):
                 needed=needed,
                 majority=MAJORITY,
                 replicas=REPLICAS,
-                name_of=lambda slot: f"n{slot}",
-                horizon=lambda ballot: ballot + (ALLOWED << SLOT_BITS),
+                name_of=lambda node_id: f"n{node_id}",
+                horizon=lambda ballot: ballot + (ALLOWED << NODE_ID_BITS),
             )
             end = yield from self._attempts(write.run(), node)
             if not isinstance(end, Outrun):
@@ -59,9 +59,9 @@ class WrongClockWorld(World):
             WrongClockWorld.begun_anew += 1
             above = end.highest
         if isinstance(end, Taken):
-            self.acknowledged.append(record.origin)
+            self.acknowledged.append(record.version)
         elif write.must_be_kept:
-            self.replicas[node].kept_aside[record.origin] = record
+            self.replicas[node].kept_aside[record.version] = record
         elif not write.may_be_applied:
             return "fail", None
         return "unknown", None

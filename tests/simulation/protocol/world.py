@@ -42,7 +42,7 @@ from kvstore.cluster.protocol.steps import Pause, Propose, Replies, SendRequest
 from kvstore.cluster.protocol.weak_write import Taken, WeakWrite
 from kvstore.cluster.repair.tombstone_gc.safe_watermark import holds_back
 from kvstore.cluster.replica.barriers import Gates
-from kvstore.storage.ballot import NONE, SLOT_BITS
+from kvstore.storage.ballot import NODE_ID_BITS, NONE
 from kvstore.storage.record import Record, ReplicaState
 from tests.simulation.protocol.linearizable import EXPIRES, Call
 
@@ -121,7 +121,7 @@ class Replica:
         assert isinstance(request, Prepare | Accept)
         decision = self._decide(request, acceptor or self.rules.acceptor)
         record = decision.state.record
-        assert record is None or record.ballot >= record.origin, "a ballot is never below the origin it carries"
+        assert record is None or record.ballot >= record.version, "a ballot is never below the origin it carries"
         if decision.state is not self.state:
             self.is_touched = True
             if isinstance(request, Accept):
@@ -141,9 +141,9 @@ class Replica:
 
     def keep(self, record: Record) -> None:
         """Keeps a weak record aside, and says so to a gate."""
-        self.kept_aside[record.origin] = record
+        self.kept_aside[record.version] = record
         if self.rules.minds_what_is_kept_aside:
-            self.gates.note(0, record.origin, "a record kept aside")
+            self.gates.note(0, record.version, "a record kept aside")
 
     def is_clear(self, floor: int) -> bool:
         """Whether nothing as old as the floor is kept aside here or under way."""
@@ -235,11 +235,11 @@ class World:
         """One ballot with a fence on two replicas and without it on the third: what else takes many schedules."""
         self.granted = 2
         fenced = self.tick(0)
-        weak = self.tick(1, above=self.clocks[0] << SLOT_BITS)
+        weak = self.tick(1, above=self.clocks[0] << NODE_ID_BITS)
         first = Record(fenced, fenced, False, b"first", fences={LOCK: self.granted})
         missed = self.random.randrange(REPLICAS)
-        for slot, replica in enumerate(self.replicas):
-            if slot != missed:
+        for node_id, replica in enumerate(self.replicas):
+            if node_id != missed:
                 replica.handle(Accept(KEY, first, NONE))
             replica.handle(Accept(KEY, Record(weak, weak, True, b"second"), NONE))
         self.fences_told.append((fenced, False, self.granted))
@@ -293,8 +293,8 @@ class World:
 
     def tick(self, node: int, above: int = NONE) -> int:
         step = self.random.randint(1, self.options.stride) if self.options.stride > 1 else 1
-        self.clocks[node] = max(self.clocks[node], above >> SLOT_BITS) + step
-        return (self.clocks[node] << SLOT_BITS) | node
+        self.clocks[node] = max(self.clocks[node], above >> NODE_ID_BITS) + step
+        return (self.clocks[node] << NODE_ID_BITS) | node
 
     # -- calls -------------------------------------------------------------------------------------------------
 
@@ -333,7 +333,7 @@ class World:
                 if isinstance(change, Put) and change.fence is not None:
                     self.fence_of_write[proposer.sent] = change.fence.number
         if isinstance(end, Chosen | Refuted) and end.record is not None:
-            self.settled.add(end.record.origin)
+            self.settled.add(end.record.version)
         if isinstance(change, Put) and change.fence is not None and isinstance(end, Chosen | Refuted):
             self._note_fence(change, change.fence.number, end)
         if isinstance(end, Chosen):
@@ -346,9 +346,9 @@ class World:
 
     def _note_fence(self, change: Put, number: int, end: Chosen | Refuted) -> None:
         if isinstance(end, Chosen):
-            self.fences_told.append((end.record.origin, False, number))
+            self.fences_told.append((end.record.version, False, number))
         elif end.record is not None and (seen := change.highest_seen(end.record)) > number:
-            self.fences_told.append((end.record.origin, True, seen))
+            self.fences_told.append((end.record.version, True, seen))
 
     def keeps_fences(self) -> bool:
         """Whether no write was chosen over a higher fence that was acknowledged or told, and none is lost in the end.
@@ -356,8 +356,8 @@ class World:
         An origin only grows along the history of a key: what was refused was refused at the write it met, and what a
         reader saw under its fence was there before all that comes after.
         """
-        ends = {replica.state.record.origin for replica in self.replicas if replica.state.record is not None}
-        chosen = [(origin, False, self.fence_of_write.get(origin, 0)) for origin in self.settled | ends]
+        ends = {replica.state.record.version for replica in self.replicas if replica.state.record is not None}
+        chosen = [(version, False, self.fence_of_write.get(version, 0)) for version in self.settled | ends]
         highest = 0
         for _, is_only_seen, number in sorted(self.fences_told + [entry for entry in chosen if entry[2]]):
             if number < highest and not is_only_seen:
@@ -373,16 +373,16 @@ class World:
             return "fail", None
         refusal = change.conflict(record, ())
         if refusal is not None and refusal.fence is not None:
-            self.fences_told.append((record.origin, True, refusal.fence))
+            self.fences_told.append((record.version, True, refusal.fence))
             return "fail", None
-        self.fences_told.append((_origin(record), True, fence.number))
+        self.fences_told.append((_version(record), True, fence.number))
         self._saw(record)
         return "ok", record
 
     def _read(self, node: int, fence: Fence | None = None) -> Generator[Any, Any, tuple[str, Any]]:
         if fence is not None:
             return (yield from self._read_fenced(node, fence))
-        others = [slot for slot in range(REPLICAS) if slot != node]
+        others = [node_id for node_id in range(REPLICAS) if node_id != node]
         first = (node, self.random.choice(others))
         read = self.rules.strong_read(KEY, majority=MAJORITY, needed=MAJORITY, first=first)
         end = yield from self._attempts(read.run(), node)
@@ -397,13 +397,13 @@ class World:
                 return "fail", None
         elif is_expired:
             record = None
-        self.settled.add(_origin(record))
+        self.settled.add(_version(record))
         self._saw(record)
         return "ok", record
 
     def _saw(self, record: Record | None) -> None:
         is_there = record is not None and record.value is not None
-        self.seen = (record.value.decode(), record.origin) if is_there else (None, None)
+        self.seen = (record.value.decode(), record.version) if is_there else (None, None)
 
     def _weak(self, node: int, value: str | None) -> Generator[Any, Any, tuple[str, Any]]:
         ballot = self.tick(node)
@@ -413,7 +413,7 @@ class World:
         self.written.add(ballot)
         needed = self.random.choice((1, 1, 2, 3))
         write = self.rules.weak_write(
-            KEY, record, needed=needed, majority=MAJORITY, replicas=REPLICAS, name_of=lambda slot: f"n{slot}"
+            KEY, record, needed=needed, majority=MAJORITY, replicas=REPLICAS, name_of=lambda node_id: f"n{node_id}"
         )
         try:
             end = yield from self._attempts(write.run(), node)
@@ -456,7 +456,7 @@ class World:
         if outcome == "fail":
             return Unavailable(step.needed, 0, ())
         if outcome == "ok":
-            return Written(record.origin, MAJORITY, self._holders(record))
+            return Written(record.version, MAJORITY, self._holders(record))
         return Settled(record, self._holders(record))
 
     def _holders(self, record: Record | None) -> tuple[str, ...]:
@@ -474,13 +474,13 @@ class World:
         kept = self.replicas[node].kept_aside
         if kept:
             self.live += 1
-            record = self.random.choice(sorted(kept.values(), key=lambda record: record.origin))
+            record = self.random.choice(sorted(kept.values(), key=lambda record: record.version))
             self._advance(Conversation(node, self._merge_back(node, record), Call("merge", "", None, self.now)), None)
 
     def _merge_back(self, node: int, record: Record) -> Generator[Any, Any, tuple[str, Any]]:
         outcome, settled = yield from self._change(node, Merge(record))
         if outcome in ("ok", "conflict"):
-            self.replicas[node].kept_aside.pop(record.origin, None)
+            self.replicas[node].kept_aside.pop(record.version, None)
         return outcome, settled
 
     # -- deleting for good ---------------------------------------------------------------------------------------
@@ -501,37 +501,37 @@ class World:
         """
         floor = floor or self._some_floor(node)
         order = self.random.sample(range(REPLICAS), REPLICAS)
-        for slot in order:
+        for node_id in order:
             yield
-            if self.random.random() < loss or not self._gate(slot, floor):
+            if self.random.random() < loss or not self._gate(node_id, floor):
                 return
-        for slot in order if self.rules.compares_all else order[:-1]:
+        for node_id in order if self.rules.compares_all else order[:-1]:
             own = self.replicas[node].state.record
             yield
-            its = self.replicas[slot].state.record
+            its = self.replicas[node_id].state.record
             if self.random.random() < loss or (_differ(own, its) and holds_back([own, its], floor)):
                 return
-        for slot in order:
+        for node_id in order:
             yield
-            if self.random.random() < loss or not self._confirm(slot, floor):
+            if self.random.random() < loss or not self._confirm(node_id, floor):
                 return
-        for slot in order:
+        for node_id in order:
             yield
             if self.random.random() >= loss:
-                yield from self._purge(self.replicas[slot], floor)
+                yield from self._purge(self.replicas[node_id], floor)
 
     def _some_floor(self, node: int) -> int:
         latest = max(self.clocks)
-        return (max(1, latest - self.random.randrange(12)) << SLOT_BITS) | node
+        return (max(1, latest - self.random.randrange(12)) << NODE_ID_BITS) | node
 
-    def _gate(self, slot: int, floor: int) -> bool:
-        member = self.replicas[slot]
-        self.clocks[slot] = max(self.clocks[slot], floor >> SLOT_BITS)
+    def _gate(self, node_id: int, floor: int) -> bool:
+        member = self.replicas[node_id]
+        self.clocks[node_id] = max(self.clocks[node_id], floor >> NODE_ID_BITS)
         member.gates.put_up(0, floor, 0.0)
         return member.is_clear(floor)
 
-    def _confirm(self, slot: int, floor: int) -> bool:
-        member = self.replicas[slot]
+    def _confirm(self, node_id: int, floor: int) -> bool:
+        member = self.replicas[node_id]
         if member.gates.why_not(0, floor) is not None or not member.is_clear(floor):
             return False
         if self.rules.seals:
@@ -554,17 +554,17 @@ class World:
         is_fenced = _fence_of(record) > 0 and self.rules.keeps_fenced_tombstones
         is_purgeable = max(state.promised, state.ballot) <= floor and is_gone and not is_fenced
         if is_purgeable and not replica.is_touched:
-            self.purged = max(self.purged, NONE if record is None else record.origin)
+            self.purged = max(self.purged, NONE if record is None else record.version)
             replica.state = ReplicaState()
             replica.raise_floor(floor)
         replica.gates.purged(0, floor)
 
-    def _restart(self, slot: int) -> None:
+    def _restart(self, node_id: int) -> None:
         for talk in self.talks:
-            if talk.node == slot and not talk.is_over:
+            if talk.node == node_id and not talk.is_over:
                 self._die(talk)
-        self.replicas[slot].restart()
-        self.prepared[slot].clear()
+        self.replicas[node_id].restart()
+        self.prepared[node_id].clear()
 
     # -- the network -------------------------------------------------------------------------------------------
 
@@ -576,22 +576,22 @@ class World:
         except StopIteration as end:
             self._end(talk, *end.value)
             return
-        slots = ask.slots or tuple(range(REPLICAS))
+        node_ids = ask.node_ids or tuple(range(REPLICAS))
         talk.number += 1
         grant = ask.request.grant
         talk.grants = ask.grants or (lambda answer: type(answer) is grant)
-        talk.quorum = Quorum(ask.needed, len(slots))
+        talk.quorum = Quorum(ask.needed, len(node_ids))
         talk.answers = []
-        for slot in slots:
-            if slot == talk.node and self.random.random() < self.options.own_first:
-                self.events.append(("answer", talk, talk.number, slot, self.replicas[slot].handle(ask.request)))
+        for node_id in node_ids:
+            if node_id == talk.node and self.random.random() < self.options.own_first:
+                self.events.append(("answer", talk, talk.number, node_id, self.replicas[node_id].handle(ask.request)))
                 continue
             if self.random.random() < self.options.loss:
-                self.events.append(("answer", talk, talk.number, slot, None))
+                self.events.append(("answer", talk, talk.number, node_id, None))
                 continue
-            self.events.append(("request", talk, talk.number, slot, ask.request))
+            self.events.append(("request", talk, talk.number, node_id, ask.request))
             if self.random.random() < self.options.duplicate:
-                self.events.append(("duplicate", slot, ask.request))
+                self.events.append(("duplicate", node_id, ask.request))
 
     def _end(self, talk: Conversation, outcome: str, record: Record | None) -> None:
         self.now += 1
@@ -624,18 +624,18 @@ class World:
         elif kind == "duplicate":
             self.replicas[rest[0]].handle(rest[1])
         elif kind == "request":
-            talk, number, slot, request = rest
-            reply = self.replicas[slot].handle(request)
+            talk, number, node_id, request = rest
+            reply = self.replicas[node_id].handle(request)
             is_lost = self.random.random() < self.options.loss
-            self.events.append(("answer", talk, number, slot, None if is_lost else reply))
+            self.events.append(("answer", talk, number, node_id, None if is_lost else reply))
         else:
             self._answer(*rest)
 
-    def _answer(self, talk: Conversation, number: int, slot: int, answer: PeerResult | None) -> None:
+    def _answer(self, talk: Conversation, number: int, node_id: int, answer: PeerResult | None) -> None:
         if talk.is_over or talk.number != number or talk.quorum is None:
             return
         if answer is not None:
-            talk.answers.append((slot, answer))
+            talk.answers.append((node_id, answer))
         if talk.quorum.add(answer is not None and talk.grants(answer)) is VoteResult.PENDING:
             return
         talk.quorum = None
@@ -655,19 +655,19 @@ class World:
     def converges(self) -> bool:
         """Whether repair and merging make the replicas equal and lose no acknowledged weak write."""
         for _ in range(12):
-            merge = {origin: record for replica in self.replicas for origin, record in replica.kept_aside.items()}
+            merge = {version: record for replica in self.replicas for version, record in replica.kept_aside.items()}
             for source in self.replicas:
                 for target in self.replicas:
                     self._compare(source, target, merge)
             for _, record in sorted(merge.items()):
                 self._alone(self._change(0, Merge(record)))
         records = [replica.state.record for replica in self.replicas]
-        origin = records[0].origin if records[0] is not None else self.purged
-        written = origin if origin in self.written else self.purged  # what nobody wrote takes no write away
+        version = records[0].version if records[0] is not None else self.purged
+        written = version if version in self.written else self.purged  # what nobody wrote takes no write away
         return (
             all(record == records[0] for record in records)
             and all(acked <= written for acked in self.acknowledged)
-            and self.purged <= origin
+            and self.purged <= version
         )
 
     def stays_deleted(self) -> bool:
@@ -675,7 +675,7 @@ class World:
 
         A write of unknown outcome may take effect now. The reads before and after are part of the history.
         """
-        floor = (max(self.clocks) + 1) << SLOT_BITS
+        floor = (max(self.clocks) + 1) << NODE_ID_BITS
         for replica in self.replicas:
             replica.restart()
             replica.kept_aside.clear()  # it is merged
@@ -710,8 +710,8 @@ class World:
             return
         if record.ballot > target.state.ballot:
             self._alone(self._change(0, RENEW))  # a promise is in the way
-        elif record.weak and record.origin > target.state.origin:
-            merge[record.origin] = record
+        elif record.weak and record.version > target.state.version:
+            merge[record.version] = record
 
     def _alone(self, steps: Generator[Any, Any, Any]) -> Any:
         """Runs one coordinator with every replica answering at once."""
@@ -721,8 +721,8 @@ class World:
                 ask = steps.send(answers)
             except StopIteration as end:
                 return end.value
-            slots = ask.slots or tuple(range(REPLICAS))
-            answers = [(slot, self.replicas[slot].handle(ask.request)) for slot in slots]
+            node_ids = ask.node_ids or tuple(range(REPLICAS))
+            answers = [(node_id, self.replicas[node_id].handle(ask.request)) for node_id in node_ids]
 
 
 def _over(version: int | None) -> Condition:
@@ -745,5 +745,5 @@ def _ballot(record: Record | None) -> int:
     return record.ballot if record is not None else NONE
 
 
-def _origin(record: Record | None) -> int:
-    return record.origin if record is not None else NONE
+def _version(record: Record | None) -> int:
+    return record.version if record is not None else NONE

@@ -16,7 +16,7 @@ from kvstore.tools.verify.history import History
 from tests.support.repository import ROOT
 from tests.unit.kvstore.tools.verify.histories import Register, history, in_a_row, one, write_history
 
-EXAMPLES = ROOT / "tests/kvstore/verify/examples/"
+EXAMPLES = ROOT / "tests/unit/kvstore/tools/verify/examples"
 STALE = EXAMPLES / "jsonl-violated-stale-read.jsonl"
 
 

@@ -31,7 +31,7 @@ import msgspec
 from kvstore.backends.cluster.routing.route import Destination, route_of
 from kvstore.cluster.model.placement import replica_set
 from kvstore.server.config.settings import PARTITIONS_MAX
-from kvstore.storage.ballot import SLOTS_MAX
+from kvstore.storage.ballot import NODE_IDS_MAX
 from kvstore.storage.keyspace import partition_of
 
 _FIT_STATES = frozenset({"self", "alive"})
@@ -44,7 +44,7 @@ class MemberTold(msgspec.Struct, frozen=True):
     zone: str
     state: str
     unfit: tuple[str, ...] = ()
-    slot: int = -1
+    node_id: int = msgspec.field(default=-1, name="slot")
 
     @property
     def is_fit(self) -> bool:
@@ -58,9 +58,9 @@ class Overview(msgspec.Struct, frozen=True):
     cluster_id: str
     node: str
     epoch: Annotated[int, msgspec.Meta(ge=0)]
-    n: Annotated[int, msgspec.Meta(ge=1, le=SLOTS_MAX)]
+    n: Annotated[int, msgspec.Meta(ge=1, le=NODE_IDS_MAX)]
     partitions: Annotated[int, msgspec.Meta(ge=1, le=PARTITIONS_MAX)]
-    members: Annotated[tuple[MemberTold, ...], msgspec.Meta(min_length=1, max_length=SLOTS_MAX)]
+    members: Annotated[tuple[MemberTold, ...], msgspec.Meta(min_length=1, max_length=NODE_IDS_MAX)]
     placement: tuple[tuple[int, ...], ...] = ()
     """The slots that hold each partition; empty where it is that of rendezvous hashing."""
 
@@ -92,7 +92,7 @@ class RoutingTable:
         self._fit = frozenset(fit)
         self._turn = turn
         self._zones = {member.name: member.zone for member in overview.members}
-        self._names = {member.slot: member.name for member in overview.members}
+        self._names = {member.node_id: member.name for member in overview.members}
         self._chosen: dict[tuple[int, bool], str | None] = {}
         self.signatures = {
             endpoint: f'coordinator="{name}", epoch={overview.epoch},' for name, endpoint in endpoints.items()
@@ -144,7 +144,7 @@ class RoutingTable:
     def _choose(self, partition: int, to_primary: bool) -> str | None:
         """By the cluster's own rule of placement. The primary is the first that is fit, for the cluster as for us."""
         if placement := self._overview.placement:
-            names = tuple(self._names[slot] for slot in placement[partition] if slot in self._names)
+            names = tuple(self._names[node_id] for node_id in placement[partition] if node_id in self._names)
         else:
             names = replica_set(partition, self._zones, self._overview.n)
         if names and not to_primary:

@@ -156,7 +156,7 @@ async def _narrowed(visit: RequestContext, asked: Preconditions) -> Condition:
     found = await outcome_of(visit.service.backend.begin_read, read)
     if not isinstance(found, Found):
         raise problem_of(Unavailable(read.needed, 0, ()), "written")
-    version = found.record.origin if found.record is not None and found.record.value is not None else None
+    version = found.record.version if found.record is not None and found.record.value is not None else None
     return narrowed(asked, Conflict(version, 0, ())) or NEVER
 
 
@@ -203,7 +203,7 @@ async def transact(
         raise _refusal(visit, edits, answer, ended, places[answer.place])
     if visit.session is not None:
         for (key, _), result in zip(edits, answer.results, strict=True):
-            visit.session.note(key, result.origin)
+            visit.session.note(key, result.version)
     return answer.results, ended
 
 
@@ -232,10 +232,10 @@ def _receipt(visit: RequestContext, replicas: Sequence[str]) -> str:
 
 def members_of(key: bytes, edit: Edit, result: Edited) -> Members:
     """What is told of it. Expiry is a moment, so that the answer to a repetition is the first one, and still true."""
-    told: Members = {"key": key.decode(), "version": version_text(result.origin)}
+    told: Members = {"key": key.decode(), "version": version_text(result.version)}
     found: Members | None = None
     if (record := result.returned_value) is not None:
-        found = {"version": version_text(record.origin), "content_type": record.content_type}
+        found = {"version": version_text(record.version), "content_type": record.content_type}
         found |= value_members(record.value or b"") | _expiry(record.expires_at_ms)
     match edit.action:
         case Get():

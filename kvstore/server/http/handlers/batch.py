@@ -483,7 +483,7 @@ class BatchRun:
         self._bytes_left -= len(record.value)
         if self._bytes_left < 0:
             raise _response_too_large()
-        told: Result = {"status": 200, "key": request.key.decode(), "version": version_text(record.origin)}
+        told: Result = {"status": 200, "key": request.key.decode(), "version": version_text(record.version)}
         told |= {"acks": outcome.acks, "content_type": record.content_type}
         return told | expiry_members(record, self._service.wall_ms()) | value_members(record.value)
 

@@ -269,19 +269,19 @@ class KeyValue:
         told = receipt(self._view, level, wanted.needed, found.acks, found.replicas)
         now_ms = self._service.wall_ms()
         if record is not None and level is not Level.STRONG:
-            told += age(unix_ms_of(record.origin), now_ms)
+            told += age(unix_ms_of(record.version), now_ms)
         if record is not None and visit.session is not None:
-            visit.session.note(wanted.key, record.origin)
-        version = record.origin if record is not None and record.value is not None else None
+            visit.session.note(wanted.key, record.version)
+        version = record.version if record is not None and record.value is not None else None
         try:
             if record is not None and record.value is not None:  # a condition is for what would be answered without it
                 require_acceptable(visit.head.headers, record.content_type)
             if condition is not None and not condition.is_met(version):
                 raise _no_match(version)
             if record is None or record.value is None:
-                gone = "" if record is None else f"KV-Deleted: {version_text(record.origin)}\r\n"
+                gone = "" if record is None else f"KV-Deleted: {version_text(record.version)}\r\n"
                 raise Problem("not-found", "The key has no value.", outcome="none", headers=gone)
-            if record.origin <= visit.choice.newer_than or (condition is not None and condition.is_known(version)):
+            if record.version <= visit.choice.newer_than or (condition is not None and condition.is_known(version)):
                 return Answer(304, f"{_described(record, now_ms)}KV-Receipt: {told}\r\n", b"")
         except Problem as problem:
             problem.told = told
@@ -297,8 +297,8 @@ class KeyValue:
 def _described(record: Record, now_ms: int) -> str:
     """The header lines that name the version, and say how long it lasts. Caches ask each time whether it still is the
     newest."""
-    written_s = min(modified_s(record.origin), now_ms // 1000)  # the clock that wrote it may be ahead of ours
-    lines = f'ETag: "{record.origin:016x}"\r\nLast-Modified: {http_date(written_s)}\r\nCache-Control: no-cache\r\n'
+    written_s = min(modified_s(record.version), now_ms // 1000)  # the clock that wrote it may be ahead of ours
+    lines = f'ETag: "{record.version:016x}"\r\nLast-Modified: {http_date(written_s)}\r\nCache-Control: no-cache\r\n'
     left_s = expires_in_s(record, now_ms) if record.expires_at_ms else None
     return lines if left_s is None else f"{lines}KV-Expires-In: {left_s:.1f}\r\n"
 
@@ -373,7 +373,7 @@ def _item(entry: ScanEntry, values: bool, now_ms: int) -> Item:
     record = entry.record
     item: Item = {
         "key": entry.key.decode(),
-        "version": version_text(record.origin),
+        "version": version_text(record.version),
         "size": entry.size,
         "content_type": record.content_type,
         **expiry_members(record, now_ms),

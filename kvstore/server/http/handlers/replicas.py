@@ -64,7 +64,7 @@ def _replica(copy: Copy) -> dict[str, Any]:
     if copy.entry is None:
         return told
     record = copy.entry.record
-    told["version"] = version_text(record.origin)
+    told["version"] = version_text(record.version)
     if record.expires_at_ms:
         told["expires_at"] = rfc3339(record.expires_at_ms)
     if copy.state == "value" and not is_intent(record):

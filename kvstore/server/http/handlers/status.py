@@ -71,7 +71,7 @@ async def homes(visit: RequestContext) -> Answer:
     topology = visit.service.view.topology
     partitions = [
         {"replicas": [*map(topology.name_of, holding)], "arriving": topology.names(set(asked) - set(holding))}
-        for holding, asked in zip(topology.homes, topology.replica_slots, strict=True)
+        for holding, asked in zip(topology.homes, topology.replica_ids, strict=True)
     ]
     return json_answer({"epoch": topology.epoch, "partitions": partitions if topology.epoch else []})
 
@@ -92,13 +92,13 @@ async def placement(visit: RequestContext) -> Answer:
             "epoch": topology.epoch,
             "n": topology.n,
             "primary": view.primary(partition),
-            "replicas": [_replica(view, slot, held) for slot in topology.replica_slots[partition]],
+            "replicas": [_replica(view, node_id, held) for node_id in topology.replica_ids[partition]],
         }
     )
 
 
-def _replica(view: ClusterView, slot: int, held: Mapping[str, int | Unreachable | None] | None) -> dict[str, Any]:
-    member = next(member for member in view.members if member.slot == slot)
+def _replica(view: ClusterView, node_id: int, held: Mapping[str, int | Unreachable | None] | None) -> dict[str, Any]:
+    member = next(member for member in view.members if member.node_id == node_id)
     shown: dict[str, Any] = {"name": member.name, "zone": member.zone, "state": member.state}
     if held is not None:
         version = held.get(member.name, "unreachable")
@@ -118,10 +118,12 @@ async def repair(visit: RequestContext) -> Answer:
         detail = f"The partition's replicas were not compared: {report}. Nothing is lost by that; try again later."
         raise Problem("quorum-unavailable", detail, outcome="none")
     members = (*topology.members, *visit.service.view.topology.members)  # they may have changed meanwhile
-    names = {member.slot: member.name for member in members}
-    told = {"partition": choice.partition, "node": names[report.slot]} | asdict(report)
-    del told["slot"]
-    return json_answer(told | {"unreachable": sorted(names.get(slot, f"slot {slot}") for slot in report.unreachable)})
+    names = {member.node_id: member.name for member in members}
+    told = {"partition": choice.partition, "node": names[report.node_id]} | asdict(report)
+    del told["node_id"]
+    return json_answer(
+        told | {"unreachable": sorted(names.get(node_id, f"slot {node_id}") for node_id in report.unreachable)}
+    )
 
 
 def _report(good: str, reasons: Sequence[str]) -> Answer:

@@ -92,7 +92,7 @@ class Streams:
             self._encoded = {}
         if values not in self._encoded:
             record = event.record
-            data = {"key": event.key.decode(), "kind": event.kind, "version": version_text(record.origin)}
+            data = {"key": event.key.decode(), "kind": event.kind, "version": version_text(record.version)}
             if values and record.value is not None:
                 data |= {"content_type": record.content_type, **value_members(record.value)}
             self._encoded[values] = b"id: %b\ndata: %b\n\n" % (event.id.encode(), msgspec.json.encode(data))

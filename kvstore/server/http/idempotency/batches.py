@@ -144,7 +144,7 @@ class _Memory:
         self._backend = visit.service.backend
         self.key = REGISTER + b"answer/" + blake2b(once_of(visit).name, digest_size=16).hexdigest().encode()
         visit.keys = (self.key,)
-        run = secrets.token_bytes(8) + b"".join(self._slots("self"))
+        run = secrets.token_bytes(8) + b"".join(self._node_ids("self"))
         self._running = _Note(request.legacy, run, versioned_fingerprint=request.versioned)
         self._terms = Level.STRONG, visit.service.view.topology.majority, visit.choice.timeout_s
 
@@ -168,7 +168,7 @@ class _Memory:
         visit = self._visit
         running = self._running
         while isinstance(claimed := await self._write(running, IF_ABSENT), requests.Conflict):
-            gone = self._slots("down")
+            gone = self._node_ids("down")
             note = (await self._read())[0] or running
             if (answer := self._response_in(note)) is not None:
                 return answer
@@ -226,8 +226,8 @@ class _Memory:
 
         return self._visit.service.tasks.spawn(insist(condition), "note an answer")
 
-    def _slots(self, state: MemberState) -> list[bytes]:
-        return [one.slot.to_bytes(2) for one in self._visit.service.view.members if one.state == state]
+    def _node_ids(self, state: MemberState) -> list[bytes]:
+        return [one.node_id.to_bytes(2) for one in self._visit.service.view.members if one.state == state]
 
     async def _read(self) -> tuple[_Note | None, requests.Condition | None]:
         """The note, and the condition that it is still so; no condition where it can't be read."""
@@ -236,7 +236,7 @@ class _Memory:
             return None, None
         if found.record is None or found.record.value is None:
             return None, IF_ABSENT
-        still = requests.Condition(requests.ConditionKind.IF_VERSION, found.record.origin)
+        still = requests.Condition(requests.ConditionKind.IF_VERSION, found.record.version)
         return msgpack.decode(found.record.value, type=_Note), still
 
     async def _write(self, note: _Note | None, condition: requests.Condition) -> Any:

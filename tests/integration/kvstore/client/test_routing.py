@@ -58,8 +58,15 @@ class Member(Node):
     def _overview(self) -> dict[str, Any]:
         """Addresses that lead nowhere from here, as those of containers do."""
         members = [
-            {"name": name, "slot": slot, "http": f"192.0.2.{slot}:7001", "zone": "", "state": "alive", "unfit": []}
-            for slot, name in enumerate(self._names)
+            {
+                "name": name,
+                "slot": node_id,
+                "http": f"192.0.2.{node_id}:7001",
+                "zone": "",
+                "state": "alive",
+                "unfit": [],
+            }
+            for node_id, name in enumerate(self._names)
         ]
         return {
             "cluster_id": "c",

@@ -17,7 +17,7 @@ from kvstore.cluster.membership.topology import Topology, decode_topology, encod
 from kvstore.cluster.model.consistency import Level, QuorumTooLarge, QuorumTooSmall, majority, quorum_size
 from kvstore.cluster.model.placement import replica_set
 from kvstore.cluster.protocol.quorum import Quorum, VoteResult
-from kvstore.storage.ballot import SLOTS_MAX
+from kvstore.storage.ballot import NODE_IDS_MAX
 from kvstore.storage.keyspace import partition_of
 
 NAMES = ("n1", "n2", "n3", "n4", "n5")
@@ -111,7 +111,7 @@ def test_every_node_forms_the_same_first_topology() -> None:
     assert one == other
     assert one.fingerprint == other.fingerprint
     assert decode_topology(encode_topology(one)) == one
-    assert [member.slot for member in one.members] == [0, 1, 2]
+    assert [member.node_id for member in one.members] == [0, 1, 2]
     assert one.epoch == 1
 
 
@@ -146,7 +146,7 @@ def test_zones_and_epoch_are_in_the_fingerprint() -> None:
 
 def test_slots_end_where_ballots_have_no_room_for_more() -> None:
     """The slot is a part of every ballot."""
-    many = {f"n{number}": ("10.0.0.1", number) for number in range(SLOTS_MAX + 1)}
+    many = {f"n{number}": ("10.0.0.1", number) for number in range(NODE_IDS_MAX + 1)}
     with pytest.raises(ValueError, match="slots end at 1023"):
         form("c", many, {}, 3, 1)
 
@@ -313,7 +313,7 @@ def test_copies_make_one_new_cluster_with_the_replicas_where_they_were() -> None
     new = founded(known, "c", ELSEWHERE, 3)
     assert new == founded(known, "c", dict(reversed(ELSEWHERE.items())), 3)
     assert founded(new, "c", ELSEWHERE, 3) is new
-    assert new.replica_slots == known.replica_slots
+    assert new.replica_ids == known.replica_ids
     assert new.cluster_id == form("c", ELSEWHERE, {}, 3, 8, is_of_copies=True).cluster_id, "an empty folder may join"
     assert len({known.cluster_id, new.cluster_id, founded(known, "c", ADDRESSES, 3).cluster_id}) == 3
     assert is_complete(known, new)
@@ -323,7 +323,7 @@ def test_a_few_copies_are_enough_where_they_hold_all_keys() -> None:
     """A cluster of one folder of three keeps that one's slot, and may miss what only the others had."""
     known = form("c", ADDRESSES, {}, 3, 8)
     one, two = (founded(known, "c", {name: ELSEWHERE[name] for name in names}, 3) for names in (["n2"], ["n1", "n3"]))
-    assert [member.slot for member in one.members] == [known.by_name["n2"].slot]
+    assert [member.node_id for member in one.members] == [known.by_name["n2"].node_id]
     assert not is_complete(known, one)
     assert is_complete(known, two)
     five = form("c", {name: ("10.0.0.1", port) for port, name in enumerate(NAMES)}, {}, 3, 8)

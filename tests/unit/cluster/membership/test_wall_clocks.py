@@ -16,17 +16,17 @@ BASE_MS = 1_790_000_000_000.0
 """Our wall clock less our monotonic one."""
 
 
-def told(clocks: WallClocks, slot: int, ahead_ms: float, *, at_s: float = 100.0, way_s: float = 0.001) -> None:
+def told(clocks: WallClocks, node_id: int, ahead_ms: float, *, at_s: float = 100.0, way_s: float = 0.001) -> None:
     """The peer answers with a wall clock that is so far ahead of ours; its answer takes as long as the question."""
-    clocks.heard(slot, int(BASE_MS + at_s * 1000 + ahead_ms), at_s - way_s, at_s + way_s)
+    clocks.heard(node_id, int(BASE_MS + at_s * 1000 + ahead_ms), at_s - way_s, at_s + way_s)
 
 
 def judged(*ahead_ms: float | None, own_step_ms: float = 0) -> tuple[Verdict, set[int]]:
     """The verdict, with peers in slots 1, 2, ... that are so far ahead of the time; None was never heard."""
     clocks = WallClocks(ALLOWED_MS)
-    for slot, ahead in enumerate(ahead_ms, start=1):
+    for node_id, ahead in enumerate(ahead_ms, start=1):
         if ahead is not None:
-            told(clocks, slot, ahead)
+            told(clocks, node_id, ahead)
     judgement = clocks.judge(BASE_MS + own_step_ms, range(1, len(ahead_ms) + 1))
     return judgement.verdict, set(judgement.off_ms)
 
@@ -78,9 +78,9 @@ def test_a_peer_is_wrong_by_the_measure_that_it_has_for_itself(
 ) -> None:
     """Three clocks four seconds apart are all right; the first and the last refused each other for ever."""
     clocks = WallClocks(ALLOWED_MS)
-    for slot, ahead in enumerate(peers, start=1):
+    for node_id, ahead in enumerate(peers, start=1):
         if ahead is not None:
-            told(clocks, slot, ahead)
+            told(clocks, node_id, ahead)
     judgement = clocks.judge(BASE_MS + own, range(1, len(peers) + 1))
     assert set(judgement.wrong_ms) == wrong
 

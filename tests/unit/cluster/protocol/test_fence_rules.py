@@ -159,7 +159,7 @@ def test_a_deletion_and_an_expired_value_keep_their_fences() -> None:
 def test_a_merge_keeps_what_the_key_has_seen() -> None:
     merged = Merge(record(9, weak=True, a=1)).apply(record(5, a=7), 20)
     assert merged is not None
-    assert (merged.origin, merged.weak, merged.fences) == (9, True, {"a": 7})
+    assert (merged.version, merged.weak, merged.fences) == (9, True, {"a": 7})
     alone = Merge(record(9, weak=True)).apply(None, 20)
     assert alone is not None
     assert alone.fences is None
@@ -199,9 +199,9 @@ def after_promises(
     proposer = propose(change)
     steps = proposer.run()
     next(steps)
-    step = steps.send([(slot, Promised(one)) for slot, one in enumerate(promised)])
+    step = steps.send([(node_id, Promised(one)) for node_id, one in enumerate(promised)])
     if isinstance(step, SendRequest) and isinstance(step.request, Read):  # does a majority agree by now?
-        step = steps.send([(slot, Held(one, False)) for slot, one in enumerate(promised)])
+        step = steps.send([(node_id, Held(one, False)) for node_id, one in enumerate(promised)])
     assert isinstance(step, SendRequest)
     return proposer, steps.send, step  # type: ignore[return-value]
 
@@ -236,8 +236,8 @@ def test_replicas_of_one_ballot_with_other_fences_do_not_agree() -> None:
     _, send, ask = after_promises(put(6), record(9, lock=7), record(9))
     assert isinstance(ask.request, Accept)
     assert ask.request.record.fences == {"lock": 7}
-    assert ask.request.record.origin == 9
-    end = ended_by(send, [(slot, Accepted(True)) for slot in range(2)])
+    assert ask.request.record.version == 9
+    end = ended_by(send, [(node_id, Accepted(True)) for node_id in range(2)])
     assert isinstance(end, Refuted)
     assert end.record is not None
     assert end.record.fences == {"lock": 7}
@@ -247,7 +247,7 @@ def test_a_lower_fence_that_all_know_to_be_lower_is_refused_at_once() -> None:
     proposer = propose(put(6))
     steps = proposer.run()
     next(steps)
-    end = ended_by(steps.send, [(slot, Promised(record(9, lock=7))) for slot in range(2)])
+    end = ended_by(steps.send, [(node_id, Promised(record(9, lock=7))) for node_id in range(2)])
     assert isinstance(end, Refuted)
     assert proposer.sent is None
 
@@ -274,14 +274,14 @@ def test_its_own_write_that_it_meets_again_bears_what_was_seen_meanwhile() -> No
     proposer, send, ask = after_promises(put(7), record(5), record(5))
     assert isinstance(ask.request, Accept)
     sent = ask.request.record
-    assert proposer.sent == sent.origin
-    send([(slot, Refused(sent.ballot + 1, NONE, NONE, False)) for slot in range(2)])  # pauses
+    assert proposer.sent == sent.version
+    send([(node_id, Refused(sent.ballot + 1, NONE, NONE, False)) for node_id in range(2)])  # pauses
     send([])  # prepares again
     again = send([(0, Promised(sent)), (1, Promised(record(5, other=2)))])
     assert isinstance(again, SendRequest)
     assert isinstance(again.request, Accept)
     assert again.request.record.fences == {"lock": 7, "other": 2}
-    assert isinstance(ended_by(send, [(slot, Accepted(True)) for slot in range(2)]), Chosen)
+    assert isinstance(ended_by(send, [(node_id, Accepted(True)) for node_id in range(2)]), Chosen)
 
 
 # -- reading under a fence -----------------------------------------------------------------------------------------
@@ -308,7 +308,7 @@ def test_a_fenced_read_proposes_what_is_there_with_the_fence(what: str) -> None:
     assert isinstance(ask.request, Accept)
     assert ask.request.record == base.under(100, base.weak).bearing({"lock": 7})
     assert proposer.sent is None, "it is nobody's write"
-    end = ended_by(send, [(slot, Accepted(True)) for slot in range(2)])
+    end = ended_by(send, [(node_id, Accepted(True)) for node_id in range(2)])
     assert isinstance(end, Refuted)
     assert end.record == ask.request.record
 
@@ -318,27 +318,27 @@ def test_what_has_seen_the_fence_is_not_proposed_again(seen: int) -> None:
     base = record(9, lock=seen)
     steps = propose(under(7)).run()
     next(steps)
-    end = ended_by(steps.send, [(slot, Promised(base)) for slot in range(2)])
+    end = ended_by(steps.send, [(node_id, Promised(base)) for node_id in range(2)])
     assert isinstance(end, Refuted)
     assert end.record is base
 
 
-@pytest.mark.parametrize(("floors", "origin"), [((NONE, NONE), 1), ((NONE, 40), 40)])
+@pytest.mark.parametrize(("floors", "version"), [((NONE, NONE), 1), ((NONE, 40), 40)])
 def test_the_mark_of_a_key_that_holds_nothing_is_older_than_all_writes_and_as_old_as_the_floor(
-    floors: tuple[int, int], origin: int
+    floors: tuple[int, int], version: int
 ) -> None:
     steps = propose(under(7)).run()
     next(steps)
-    ask = steps.send([(slot, Promised(None, floor)) for slot, floor in enumerate(floors)])
+    ask = steps.send([(node_id, Promised(None, floor)) for node_id, floor in enumerate(floors)])
     assert isinstance(ask, SendRequest)
     assert isinstance(ask.request, Accept)
     mark = ask.request.record
-    assert mark == Record(100, origin, False, None, fences={"lock": 7})
+    assert mark == Record(100, version, False, None, fences={"lock": 7})
     weak = record(41, b"weak", weak=True)
     merged = Merge(weak).apply(mark, 200)
     assert merged is not None
-    assert (merged.origin, merged.value, merged.fences) == (41, b"weak", {"lock": 7})
-    assert Merge(record(origin, b"purged", weak=True)).apply(mark, 200) is None
+    assert (merged.version, merged.value, merged.fences) == (41, b"weak", {"lock": 7})
+    assert Merge(record(version, b"purged", weak=True)).apply(mark, 200) is None
     assert put(6).apply(mark, 200) is None
     assert put(7, if_absent=True).apply(mark, 200) is not None
 
@@ -350,7 +350,7 @@ def test_an_expired_value_becomes_the_tombstone_that_bears_the_fence() -> None:
     )
     steps = proposer.run()
     next(steps)
-    ask = steps.send([(slot, Promised(base)) for slot in range(2)])
+    ask = steps.send([(node_id, Promised(base)) for node_id in range(2)])
     assert isinstance(ask, SendRequest)
     assert isinstance(ask.request, Accept)
     assert ask.request.record == Record(100, 9, False, None, fences={"other": 2, "lock": 7})
@@ -361,12 +361,12 @@ def test_a_fenced_read_that_is_tried_again_meets_its_own_mark_and_sees_it_throug
     _, send, ask = after_promises(under(7), base, base)
     assert isinstance(ask.request, Accept)
     mark = ask.request.record
-    send([(slot, Refused(105, NONE, NONE, False)) for slot in range(2)])  # pauses
+    send([(node_id, Refused(105, NONE, NONE, False)) for node_id in range(2)])  # pauses
     send([])  # prepares again
     again = send([(0, Promised(mark)), (1, Promised(base))])
     assert isinstance(again, SendRequest)
     assert isinstance(again.request, Accept)
-    assert (again.request.record.origin, again.request.record.fences) == (9, {"lock": 7})
+    assert (again.request.record.version, again.request.record.fences) == (9, {"lock": 7})
     assert again.request.record.ballot > mark.ballot
 
 
@@ -394,13 +394,13 @@ def test_a_ballot_that_was_promised_and_not_spent_serves_the_next_change() -> No
     prepared = PreparedBallots(lambda _: ReplicaState(100, own))
     steps = propose(under(7), prepared).run()
     next(steps)
-    assert isinstance(ended_by(steps.send, [(slot, Promised(own)) for slot in range(2)]), Refuted)
+    assert isinstance(ended_by(steps.send, [(node_id, Promised(own)) for node_id in range(2)]), Refuted)
     for _ in range(3):
         steps = propose(under(7), prepared).run()
         ask = next(steps)
         assert isinstance(ask, SendRequest)
         assert isinstance(ask.request, Read)
-        assert isinstance(ended_by(steps.send, [(slot, Held(own, False)) for slot in range(2)]), Refuted)
+        assert isinstance(ended_by(steps.send, [(node_id, Held(own, False)) for node_id in range(2)]), Refuted)
 
 
 def test_a_reader_is_told_why_it_must_not_go_by_what_it_read() -> None:

@@ -29,7 +29,7 @@ def test_an_accept_that_may_have_been_chosen_is_not_ruled_out_by_a_later_one() -
     steps = proposer.run()
 
     def accepts_after(promises: dict[int, Record | None]) -> Accept:
-        ask = steps.send([(slot, Promised(record)) for slot, record in promises.items()])
+        ask = steps.send([(node_id, Promised(record)) for node_id, record in promises.items()])
         assert isinstance(ask, SendRequest)
         assert isinstance(ask.request, Accept)
         return ask.request
@@ -42,15 +42,15 @@ def test_an_accept_that_may_have_been_chosen_is_not_ruled_out_by_a_later_one() -
 
     next(steps)
     first = accepts_after({1: None, 2: None}).record  # it reaches one replica
-    prepares_again(steps.send([(slot, NoReply(sent=True)) for slot in range(3)]))
+    prepares_again(steps.send([(node_id, NoReply(sent=True)) for node_id in range(3)]))
     second = accepts_after({1: first, 2: None}).record  # it reaches a majority: chosen, and nobody tells
-    assert (second.origin, second.value) == (first.origin, b"ours")
-    prepares_again(steps.send([(slot, NoReply(sent=True)) for slot in range(3)]))
+    assert (second.version, second.value) == (first.version, b"ours")
+    prepares_again(steps.send([(node_id, NoReply(sent=True)) for node_id in range(3)]))
     third = accepts_after({0: second, 1: second}).record
     theirs = Record(second.ballot + 1, second.ballot + 1, False, b"theirs")  # prepared before the third was
     assert theirs.ballot < third.ballot
-    refusal = Refused(third.ballot + 1, theirs.ballot, theirs.origin, False)
-    prepares_again(steps.send([(slot, refusal) for slot in range(3)]))
+    refusal = Refused(third.ballot + 1, theirs.ballot, theirs.version, False)
+    prepares_again(steps.send([(node_id, refusal) for node_id in range(3)]))
     with pytest.raises(StopIteration) as end:
         steps.send([(1, Promised(theirs)), (2, Promised(theirs))])
     assert isinstance(end.value.value, Uncertain)

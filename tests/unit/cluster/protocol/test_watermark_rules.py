@@ -22,8 +22,8 @@ ABSENT = ReplicaState(FLOOR, None, FLOOR)
 """A key of which a replica holds nothing, and that was deleted for good up to FLOOR."""
 
 
-def weak(origin: int) -> Record:
-    return Record(origin, origin, True, b"weak")
+def weak(version: int) -> Record:
+    return Record(version, version, True, b"weak")
 
 
 def propose(change: Change, states: list[ReplicaState]) -> Any:
@@ -35,7 +35,7 @@ def propose(change: Change, states: list[ReplicaState]) -> Any:
         if isinstance(ask.request, Accept):
             return ask.request
         assert isinstance(ask.request, Prepare)
-        answers = [(slot, Acceptor().prepare(state, ask.request).reply) for slot, state in enumerate(states)]
+        answers = [(node_id, Acceptor().prepare(state, ask.request).reply) for node_id, state in enumerate(states)]
         try:
             ask = steps.send(answers)
         except StopIteration as end:
@@ -48,9 +48,9 @@ def proposer(change: Change) -> Proposer:
     )
 
 
-@pytest.mark.parametrize("origin", [FLOOR - 1, FLOOR])
-def test_a_weak_write_as_old_as_the_floor_is_superseded_by_it(origin: int) -> None:
-    end = propose(Merge(weak(origin)), [ABSENT, ABSENT, ReplicaState()])
+@pytest.mark.parametrize("version", [FLOOR - 1, FLOOR])
+def test_a_weak_write_as_old_as_the_floor_is_superseded_by_it(version: int) -> None:
+    end = propose(Merge(weak(version)), [ABSENT, ABSENT, ReplicaState()])
     assert isinstance(end, Refuted)
     assert end.record is None
 
@@ -58,7 +58,7 @@ def test_a_weak_write_as_old_as_the_floor_is_superseded_by_it(origin: int) -> No
 def test_a_newer_weak_write_is_merged_over_a_floor() -> None:
     accept = propose(Merge(weak(FLOOR + 1)), [ABSENT] * 3)
     assert isinstance(accept, Accept)
-    assert accept.record.origin == FLOOR + 1
+    assert accept.record.version == FLOOR + 1
 
 
 def test_a_floor_never_stands_against_a_record() -> None:
@@ -66,28 +66,28 @@ def test_a_floor_never_stands_against_a_record() -> None:
     old = ReplicaState(50, Record(50, 50, False, None))
     accept = propose(Merge(weak(60)), [ABSENT, old, ABSENT])
     assert isinstance(accept, Accept)
-    assert accept.record.origin == 60
+    assert accept.record.version == 60
 
 
 def test_a_strong_write_goes_over_a_floor() -> None:
     accept = propose(Put(b"new", ""), [ABSENT] * 3)
     assert isinstance(accept, Accept)
-    assert accept.record.origin == accept.record.ballot > FLOOR
+    assert accept.record.version == accept.record.ballot > FLOOR
 
 
 def test_a_retry_that_meets_a_floor_does_not_know_what_became_of_its_accept() -> None:
     """It may have been chosen, deleted by somebody, and purged: to do it again would be a second time."""
     steps = proposer(Put(b"new", "")).run()
     prepare = next(steps)
-    accept = steps.send([(slot, Promised(None)) for slot in range(3)])
+    accept = steps.send([(node_id, Promised(None)) for node_id in range(3)])
     assert isinstance(prepare, SendRequest)
     assert isinstance(accept, SendRequest)
     assert isinstance(accept.request, Accept)
     floor = accept.request.record.ballot + 5
-    assert isinstance(steps.send([(slot, Refused(floor, NONE, floor, True)) for slot in range(3)]), Pause)
+    assert isinstance(steps.send([(node_id, Refused(floor, NONE, floor, True)) for node_id in range(3)]), Pause)
     steps.send([])
     with pytest.raises(StopIteration) as end:
-        steps.send([(slot, Promised(None, floor)) for slot in range(3)])
+        steps.send([(node_id, Promised(None, floor)) for node_id in range(3)])
     assert isinstance(end.value.value, Uncertain)
 
 
@@ -120,10 +120,10 @@ def test_a_seal_refuses_what_is_new_and_old_and_nothing_else() -> None:
 
 
 def test_a_weak_write_that_merging_finds_superseded_by_a_floor_is_written() -> None:
-    write = WeakWrite(b"k", weak(FLOOR), needed=1, majority=2, replicas=3, name_of=lambda slot: f"n{slot}")
+    write = WeakWrite(b"k", weak(FLOOR), needed=1, majority=2, replicas=3, name_of=lambda node_id: f"n{node_id}")
     steps: Generator[Any, Any, Any] = write.run()
     next(steps)
-    hand_over = steps.send([(slot, Refused(FLOOR + 9, NONE, NONE, False)) for slot in range(3)])
+    hand_over = steps.send([(node_id, Refused(FLOOR + 9, NONE, NONE, False)) for node_id in range(3)])
     assert isinstance(hand_over, Propose)
     with pytest.raises(StopIteration):
         steps.send(Settled(None, ("n0", "n1")))

@@ -18,7 +18,7 @@ WAITING = [Member("new", -1, "host", 99), Member("twin", -1, "host", 97), Member
 
 
 def cluster(nodes: int, replicas: int = 3, zones: str = "") -> Topology:
-    addresses = {f"n{slot}": ("host", slot) for slot in range(nodes)}
+    addresses = {f"n{node_id}": ("host", node_id) for node_id in range(nodes)}
     return form("c", addresses, dict(zip(addresses, zones, strict=False)), replicas, 64)
 
 
@@ -59,7 +59,7 @@ def test_a_step_takes_the_place_of_one_that_sets_the_same() -> None:
 def test_who_replaces_a_dead_member_gets_its_zone_and_its_partitions_and_nothing_else_moves() -> None:
     topology = cluster(6, zones="abcabc")
     told = plan(topology, Replace("n4", "new"), dead=[4])
-    held = tuple(partition for partition, slots in enumerate(topology.homes) if 4 in slots)
+    held = tuple(partition for partition, node_ids in enumerate(topology.homes) if 4 in node_ids)
     assert [(one.source, one.target, one.partitions) for one in told.transfers] == [("n4", "new", held)]
     assert (told.bytes, told.may_fail, told.refusals, told.members[-1].zone) == (1_000 * len(held), 0, (), "b")
     assert "given up for dead" in told.warnings[0]
@@ -80,16 +80,16 @@ def test_a_loss_names_each_partition_and_what_is_left_is_spread_again() -> None:
     left = {3, 4}
     forced = epochs.forced(topology, left, left, sorted(left), by=3)
     loss = loss_of(topology, forced, left)
-    copies = [len(left.intersection(slots)) for slots in topology.homes]
+    copies = [len(left.intersection(node_ids)) for node_ids in topology.homes]
     assert loss.forgotten == ("n0", "n1", "n2")
     assert loss.partitions_lost == tuple(partition for partition, count in enumerate(copies) if count == 0)
     assert loss.partitions_behind == tuple(partition for partition, count in enumerate(copies) if count == 1)
-    assert all(set(slots) == left for slots in ended(forced).homes)
+    assert all(set(node_ids) == left for node_ids in ended(forced).homes)
 
 
 def test_copies_of_a_cluster_that_has_changed_keep_their_partitions() -> None:
     grown = ended(epochs.begun(cluster(3), [Join("new")], WAITING, ()))
-    elsewhere = {member.name: ("elsewhere", member.slot) for member in grown.members}
+    elsewhere = {member.name: ("elsewhere", member.node_id) for member in grown.members}
     assert founded(grown, "c", elsewhere, 3).homes == grown.homes
     del elsewhere["n0"]
     with pytest.raises(ValueError, match="copy the folders of all members"):

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from kvstore.cluster.runtime.ballot_clock import AHEAD_MS_MAX, BALLOT_MS_SHIFT, RESERVE_MS, BallotClock
-from kvstore.storage.ballot import BALLOT_MAX, COUNTERS_MAX, ballot_of, slot_of, unix_ms_of
+from kvstore.storage.ballot import BALLOT_MAX, COUNTERS_MAX, ballot_of, node_id_of, unix_ms_of
 from tests.support.virtual_time import WALL_START_MS
 
-SLOT = 7
+NODE_ID = 7
 
 
 class HandClock:
@@ -50,16 +50,16 @@ class Disk:
 
 def test_ballots_only_grow_and_carry_their_slot() -> None:
     """Also within one millisecond, beyond its counters, and while the time stands still."""
-    ballots = BallotClock(HandClock(), SLOT, 0, Disk().reserve)
+    ballots = BallotClock(HandClock(), NODE_ID, 0, Disk().reserve)
     given = [ballots.tick() for _ in range(3 * COUNTERS_MAX)]
     assert given == sorted(set(given))
-    assert {slot_of(ballot) for ballot in given} == {SLOT}
+    assert {node_id_of(ballot) for ballot in given} == {NODE_ID}
     assert unix_ms_of(given[0]) == WALL_START_MS
 
 
 def test_a_ballot_is_above_what_was_absorbed_and_asked_for() -> None:
     """Even where another node's slot is the higher one."""
-    ballots = BallotClock(HandClock(), SLOT, 0, Disk().reserve)
+    ballots = BallotClock(HandClock(), NODE_ID, 0, Disk().reserve)
     absorbed = ballot_of(WALL_START_MS + 40, 5, 1000)
     ballots.absorb(absorbed)
     first = ballots.tick()
@@ -71,7 +71,7 @@ def test_nothing_leaves_before_its_ceiling_is_on_disk() -> None:
     """What waits is called in order once it is, and then no more."""
     disk = Disk()
     called = []
-    ballots = BallotClock(HandClock(), SLOT, 0, disk.reserve)
+    ballots = BallotClock(HandClock(), NODE_ID, 0, disk.reserve)
     ballots.tick()
     assert not ballots.check_durable()
     ballots.when_durable(lambda: called.append("first"))
@@ -91,7 +91,7 @@ def test_ballots_that_ran_ahead_of_the_new_ceiling_wait_for_the_next() -> None:
     disk = Disk()
     called = []
     clock = HandClock()
-    ballots = BallotClock(clock, SLOT, 0, disk.reserve)
+    ballots = BallotClock(clock, NODE_ID, 0, disk.reserve)
     early = ballots.tick()
     ballots.when_durable(lambda: called.append(early))
     clock.run(2 * RESERVE_MS / 1000)
@@ -107,7 +107,7 @@ def test_the_next_ceiling_is_asked_for_before_it_is_needed() -> None:
     """So that a node which gives out ballots steadily never waits for it."""
     disk = Disk()
     clock = HandClock()
-    ballots = BallotClock(clock, SLOT, 0, disk.reserve)
+    ballots = BallotClock(clock, NODE_ID, 0, disk.reserve)
     ballots.tick()
     ballots.check_durable()
     disk.commit()
@@ -121,11 +121,11 @@ def test_the_next_ceiling_is_asked_for_before_it_is_needed() -> None:
 def test_ballots_grow_over_a_restart_with_the_wall_clock_set_back() -> None:
     """A killed node starts from its ceiling, which lies above all it ever gave out."""
     disk = Disk()
-    before = BallotClock(HandClock(), SLOT, 0, disk.reserve)
+    before = BallotClock(HandClock(), NODE_ID, 0, disk.reserve)
     last = before.tick()
     before.check_durable()
     disk.commit()
-    after = BallotClock(HandClock(WALL_START_MS - 3_600_000), SLOT, disk.ceiling_ms, disk.reserve)
+    after = BallotClock(HandClock(WALL_START_MS - 3_600_000), NODE_ID, disk.ceiling_ms, disk.reserve)
     assert after.tick() > last
     assert not after.check_durable(), "above the old ceiling, so it needs a new one"
 
@@ -138,7 +138,7 @@ def test_after_the_seal_no_ballot_counts_as_durable() -> None:
     disk = Disk()
     clock = HandClock()
     called = []
-    ballots = BallotClock(clock, SLOT, 0, disk.reserve)
+    ballots = BallotClock(clock, NODE_ID, 0, disk.reserve)
     given = ballots.tick()
     ballots.check_durable()
     disk.commit()
@@ -149,14 +149,14 @@ def test_after_the_seal_no_ballot_counts_as_durable() -> None:
     ballots.when_durable(lambda: called.append(late))
     disk.commit()
     assert called == []
-    again = BallotClock(HandClock(WALL_START_MS - 1000), SLOT, sealed_ms, disk.reserve)
+    again = BallotClock(HandClock(WALL_START_MS - 1000), NODE_ID, sealed_ms, disk.reserve)
     assert again.tick() > given
 
 
 def test_a_ceiling_that_arrives_after_the_seal_opens_nothing() -> None:
     """It was asked for before, and the seal's lower ceiling is written over it."""
     disk = Disk()
-    ballots = BallotClock(HandClock(), SLOT, 0, disk.reserve)
+    ballots = BallotClock(HandClock(), NODE_ID, 0, disk.reserve)
     ballots.tick()
     ballots.check_durable()
     ballots.seal()
@@ -169,7 +169,7 @@ def test_a_failing_callback_drops_no_other() -> None:
     """Who waited behind it was never called, and its conversation hung until the deadline."""
     disk = Disk()
     called = []
-    ballots = BallotClock(HandClock(), SLOT, 0, disk.reserve)
+    ballots = BallotClock(HandClock(), NODE_ID, 0, disk.reserve)
     ballots.tick()
     ballots.when_durable(lambda: called.append(1 // 0))
     ballots.when_durable(lambda: called.append(1))
@@ -179,7 +179,7 @@ def test_a_failing_callback_drops_no_other() -> None:
 
 def test_a_ballot_far_ahead_is_not_credible() -> None:
     """One ballot at the end of the numbers, once absorbed, left this node none to give out: it died for good."""
-    ballots = BallotClock(HandClock(), SLOT, 0, Disk().reserve)
+    ballots = BallotClock(HandClock(), NODE_ID, 0, Disk().reserve)
     year_ahead = ballots.tick() + ((AHEAD_MS_MAX + 1) << BALLOT_MS_SHIFT)
     assert ballots.credible_max < BALLOT_MAX
     assert year_ahead >= ballots.credible_max
@@ -190,7 +190,7 @@ def test_a_ballot_far_ahead_is_not_credible() -> None:
 def test_a_small_step_of_the_wall_is_followed_and_a_large_one_is_not() -> None:
     """The physical part goes by the monotonic clock; the wall sets it only within the allowed offset."""
     clock = HandClock()
-    ballots = BallotClock(clock, SLOT, 0, Disk().reserve)
+    ballots = BallotClock(clock, NODE_ID, 0, Disk().reserve)
     clock.wall += 2_000
     assert ballots.follow_wall(5.0) == 2.0
     assert ballots.now_ms() == clock.wall_ms()
@@ -212,7 +212,7 @@ def test_a_small_step_of_the_wall_is_followed_and_a_large_one_is_not() -> None:
 def test_a_large_step_is_followed_once_a_majority_shares_it() -> None:
     """A node that had started with the wrong time kept it until it was started again."""
     clock = HandClock(WALL_START_MS + 3_600_000)
-    ballots = BallotClock(clock, SLOT, 0, Disk().reserve)
+    ballots = BallotClock(clock, NODE_ID, 0, Disk().reserve)
     last = ballots.tick()
     clock.wall -= 3_600_000
     assert ballots.follow_wall(5.0) == -3600.0
@@ -224,18 +224,18 @@ def test_a_large_step_is_followed_once_a_majority_shares_it() -> None:
 
 def test_what_is_not_credible_is_not_absorbed() -> None:
     """A refusal that told of a ballot at the end of the numbers would have left none to give out."""
-    ballots = BallotClock(HandClock(), SLOT, 0, Disk().reserve)
+    ballots = BallotClock(HandClock(), NODE_ID, 0, Disk().reserve)
     ballots.absorb(BALLOT_MAX)
     assert unix_ms_of(ballots.tick()) == WALL_START_MS
 
 
 def test_the_horizon_lies_beyond_what_clocks_that_are_right_give_out() -> None:
     """As far ahead as is allowed, of this clock or of the ballot in question, whichever is the later."""
-    ballots = BallotClock(HandClock(), SLOT, 0, Disk().reserve)
+    ballots = BallotClock(HandClock(), NODE_ID, 0, Disk().reserve)
     ballot = ballots.tick()
     assert ballot_of(WALL_START_MS + 5_000, COUNTERS_MAX - 1, 1023) < ballots.horizon(ballot, 5.0)
     assert ballot_of(WALL_START_MS + 5_002, 0, 0) > ballots.horizon(ballot, 5.0)
-    ahead = ballot_of(WALL_START_MS + 3_600_000, 0, SLOT)
+    ahead = ballot_of(WALL_START_MS + 3_600_000, 0, NODE_ID)
     assert ballots.horizon(ahead, 5.0) > ahead
     ballots.absorb(ahead)
     assert ballots.horizon(ballot, 5.0) < ahead, "to have heard of a wrong clock makes it no better"

@@ -19,7 +19,7 @@ def test_the_far_node_is_at_an_end_of_all_slow_links(links: dict[str, int], far:
 
 
 def test_an_unanswered_forward_is_blamed_only_where_it_explains_the_time() -> None:
-    accept = Wait("accept", b"k", began_s=0, slot=1, ended_s=2)
-    early, late = (Wait(FORWARD, b"other", began_s, slot=2) for began_s in (0.1, 1.5))
+    accept = Wait("accept", b"k", began_s=0, node_id=1, ended_s=2)
+    early, late = (Wait(FORWARD, b"other", began_s, node_id=2) for began_s in (0.1, 1.5))
     assert critical_path([accept, early], None, 0, 2) == {early}
     assert critical_path([accept, late], None, 0, 2) == {accept}

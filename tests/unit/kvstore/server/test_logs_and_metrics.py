@@ -16,7 +16,7 @@ from kvstore.server.metrics import LATENCY_BOUNDS_S, Metrics
 SCRIPT = """
 import logging, structlog
 from pathlib import Path
-from kvstore import logs
+from kvstore.server import logs
 from kvstore.server.config.node_config import Address, NodeConfig
 config = NodeConfig(name="n1", data=Path("d"), http=Address("localhost", 1), peer=Address("localhost", 2), members=(),
                     cluster_secret=b"sesame-open-sesame", log_level="{level}", log_format="{form}")

@@ -205,7 +205,7 @@ class HonestBackend:
 
     async def versions(self, key: bytes, timeout_s: float) -> Mapping[str, int | Unreachable | None]:
         record = self.records.get(key)
-        return {"n1": record.origin if record else None, "n2": None, "n3": "unreachable"}
+        return {"n1": record.version if record else None, "n2": None, "n3": "unreachable"}
 
     async def stats(self) -> Report:
         return Report("n1", [], [])
@@ -263,7 +263,7 @@ class ThreeNodes:
     node_name = "n1"
     cluster_name = "kvstore"
     is_restore_unfinished = False
-    topology = Topology("c0ffee", 4, tuple(Member(f"n{slot + 1}", slot, "", 0) for slot in range(3)), 3, 64)
+    topology = Topology("c0ffee", 4, tuple(Member(f"n{node_id + 1}", node_id, "", 0) for node_id in range(3)), 3, 64)
     convergence: Mapping[str, object] = {"hints": 7, "hints_sole": 1, "purge_held_back_by": ["n3 is away"]}
 
     def supports_request_ids(self) -> bool:

@@ -35,7 +35,7 @@ class Cluster:
         if name in self.away:
             await asyncio.sleep(timeout_s)
             return None
-        fit = frozenset(member.slot for member in self.topology.members if member.name not in self.away)
+        fit = frozenset(member.node_id for member in self.topology.members if member.name not in self.away)
         return self.pages.get(name, msgspec.json.encode(overview(self.topology, name, fit)))
 
     def first(self, key: bytes, to_primary: bool = True) -> str | None:
@@ -60,7 +60,7 @@ class Cluster:
     def keys_of(self, name: str) -> list[bytes]:
         """Keys whose primary that node is while all are well."""
         keys = (b"%d" % number for number in range(200))
-        return [key for key in keys if self.topology.by_slot[self.topology.replicas_of(key)[0]].name == name]
+        return [key for key in keys if self.topology.by_node_id[self.topology.replicas_of(key)[0]].name == name]
 
 
 def receipt(name: str, epoch: int = 1, more: str = "") -> dict[str, str]:
@@ -98,7 +98,7 @@ async def test_a_client_asks_the_same_replica_of_a_key_again_and_again() -> None
     for number in range(50):
         key = b"%d" % number
         replica = cluster.first(key, to_primary=False)
-        assert replica in {cluster.topology.by_slot[slot].name for slot in cluster.topology.replicas_of(key)}
+        assert replica in {cluster.topology.by_node_id[node_id].name for node_id in cluster.topology.replicas_of(key)}
         assert {cluster.first(key, to_primary=False) for _ in range(9)} == {replica}
 
 
@@ -118,7 +118,7 @@ async def test_an_endpoint_that_failed_is_dropped_at_once_and_back_when_it_answe
     cluster.away.add("n1")
     cluster.router.failed("http://n1")
     second = cluster.first(key)
-    assert second == cluster.topology.by_slot[cluster.topology.replicas_of(key)[1]].name
+    assert second == cluster.topology.by_node_id[cluster.topology.replicas_of(key)[1]].name
     await asyncio.sleep(LATEST_S)
     cluster.first(key)
     await asyncio.sleep(LATEST_S)

@@ -31,7 +31,7 @@ def clusters(draw: st.DrawFn) -> tuple[Topology, frozenset[int]]:
     topology = form("c", addresses, zones, draw(st.integers(1, 7)), draw(st.sampled_from([1, 7, 64, 4_096])))
     if draw(st.booleans()):
         sets = draw(st.lists(st.permutations(range(len(names))), min_size=1, max_size=4))
-        placement = tuple(tuple(slots[: topology.n]) for slots in sets)
+        placement = tuple(tuple(node_ids[: topology.n]) for node_ids in sets)
         topology = msgspec.structs.replace(topology, partitions=len(sets), placement=placement)
     return topology, draw(st.frozensets(st.sampled_from(range(len(names)))))
 
@@ -48,10 +48,10 @@ def overview(topology: Topology, node: str, fit: frozenset[int], **changes: obje
         "members": [
             {
                 "name": member.name,
-                "slot": member.slot,
+                "slot": member.node_id,
                 "zone": member.zone,
-                "state": "self" if member.name == node else "alive" if member.slot in fit else "down",
-                "unfit": ["its disk is full"] if member.name == node and member.slot not in fit else [],
+                "state": "self" if member.name == node else "alive" if member.node_id in fit else "down",
+                "unfit": ["its disk is full"] if member.name == node and member.node_id not in fit else [],
             }
             for member in topology.members
         ],
@@ -73,7 +73,7 @@ def table_of(topology: Topology, fit: frozenset[int], turn: int = 0) -> RoutingT
 
 def roster(topology: Topology, fit: frozenset[int]) -> PeerHealth:
     """The cluster's own judgement, by a node that is no member."""
-    return PeerHealth(lambda slot: slot in fit, len(topology.members), NodeHealth())
+    return PeerHealth(lambda node_id: node_id in fit, len(topology.members), NodeHealth())
 
 
 @given(clusters(), st.binary(min_size=1, max_size=1024))
@@ -82,7 +82,7 @@ def test_the_primary_is_the_one_that_the_cluster_itself_takes(
 ) -> None:
     topology, fit = cluster
     writable = roster(topology, fit).writable(topology.replicas_of(key))
-    expected = endpoint(topology.by_slot[writable[0]].name) if writable else None
+    expected = endpoint(topology.by_node_id[writable[0]].name) if writable else None
 
     assert table_of(topology, fit).endpoint_for(Destination(key, to_primary=True)) == expected
 
@@ -92,13 +92,13 @@ def test_what_is_not_for_the_primary_goes_to_a_fit_replica_or_nowhere_where_all_
     cluster: tuple[Topology, frozenset[int]], key: bytes, turn: int
 ) -> None:
     topology, fit = cluster
-    slots = topology.replicas_of(key)
+    node_ids = topology.replicas_of(key)
     chosen = table_of(topology, fit, turn).endpoint_for(Destination(key, to_primary=False))
 
-    if topology.n == len(topology.members) or not fit.intersection(slots):
+    if topology.n == len(topology.members) or not fit.intersection(node_ids):
         assert chosen is None
     else:
-        assert chosen in {endpoint(topology.by_slot[slot].name) for slot in fit.intersection(slots)}
+        assert chosen in {endpoint(topology.by_node_id[node_id].name) for node_id in fit.intersection(node_ids)}
 
 
 @given(clusters(), st.binary(min_size=1))
@@ -121,7 +121,7 @@ def test_an_endpoint_that_was_dropped_is_not_named_and_the_next_in_line_is(
     dropped = before.endpoint_for(Destination(key, to_primary))
     if dropped is None:
         return
-    rest = fit - {topology.by_name[f"n{dropped.rpartition(':')[2]}"].slot}
+    rest = fit - {topology.by_name[f"n{dropped.rpartition(':')[2]}"].node_id}
 
     after = before.without(dropped)
 
@@ -208,7 +208,7 @@ def test_a_member_that_was_not_given_is_never_named() -> None:
     assert table is not None
 
     for number in range(100):
-        names = [THREE.by_slot[slot].name for slot in THREE.replicas_of(b"%d" % number)]
+        names = [THREE.by_node_id[node_id].name for node_id in THREE.replicas_of(b"%d" % number)]
         names.remove("n2")
         assert table.endpoint_for(Destination(b"%d" % number, True)) == endpoint(names[0])
 
@@ -271,7 +271,7 @@ def test_who_stands_in_line_keeps_away_from_who_keeps_the_line() -> None:
 
 def test_bars_are_what_makes_a_member_unfit() -> None:
     """`unfit` is empty exactly where a peer's bars are: on that rests that the client sees what nodes see."""
-    judging = PeerHealth(lambda slot: True, 9, NodeHealth())
+    judging = PeerHealth(lambda node_id: True, 9, NodeHealth())
     for bar in HealthFlag:
         judging.told(0, bar)
         assert not judging.is_writable(0)
