@@ -12,7 +12,7 @@ from functools import partial
 from math import inf
 
 from kvstore.cluster.coordination.services import NodeServices
-from kvstore.cluster.link.transport import ask
+from kvstore.cluster.link.transport import broadcast
 from kvstore.cluster.membership.failure_detector import HEARTBEAT_INTERVAL_S
 from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.monitors.clock_skew import WallWatch
@@ -70,7 +70,7 @@ class Heartbeats:
         """Until the others have read what this node has said so far, and what they had sent before that is here."""
         others = list(filter(self._transport.is_alive, self._others))
         if others and (within_s := min(HEARD_S, deadline_s - self._clock.monotonic_s())) > 0:
-            await asyncio.gather(*(ask(self._transport, node_id, self._beat(), within_s) for node_id in others))
+            await broadcast(self._transport, dict.fromkeys(others, self._beat()), within_s)
             await asyncio.sleep(LEAVE_S)
 
     def handle(self, beat: Heartbeat, respond: Respond, token: int) -> None:

@@ -31,7 +31,7 @@ from kvstore.cluster.coordination.writing.unprepared import UnpreparedPuts
 from kvstore.cluster.coordination.writing.weak_writes import WeakWriter
 from kvstore.cluster.heartbeats import Heartbeats
 from kvstore.cluster.link.span_recorder import Recorder
-from kvstore.cluster.link.transport import Transport, ask
+from kvstore.cluster.link.transport import Transport, broadcast
 from kvstore.cluster.locks.service import ClusterLocks
 from kvstore.cluster.membership.failure_detector import HEARTBEAT_INTERVAL_S
 from kvstore.cluster.membership.health import NodeHealth, PeerHealth
@@ -358,8 +358,7 @@ class ClusterNode:
         node_ids = self._topology().replicas_of(key)
         alive = list(filter(self._transport.is_alive, node_ids))
         read = Read(key, value=False)
-        answers = await asyncio.gather(*(ask(self._transport, node_id, read, timeout_s) for node_id in alive))
-        return dict.fromkeys(node_ids) | dict(zip(alive, answers, strict=True))
+        return dict.fromkeys(node_ids) | await broadcast(self._transport, dict.fromkeys(alive, read), timeout_s)
 
     async def repair(self, partition: int, timeout_s: float) -> PartitionRepaired | str:
         """Compares a partition's replicas now and brings them together; why not, where none of them could be asked."""

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from typing import Protocol
 
 import structlog
@@ -48,6 +49,42 @@ async def ask(transport: Transport, node_id: int, request: Request, timeout_s: f
             return await answered
     except TimeoutError:
         return NoReply(sent=True)
+
+
+async def broadcast(
+    transport: Transport,
+    requests: Mapping[int, Request],
+    timeout_s: float,
+    *,
+    is_enough: Callable[[dict[int, PeerResult]], bool] | None = None,
+    stragglers_s: float = 0.0,
+) -> dict[int, PeerResult]:
+    """Send requests to several nodes at once, and collect their replies.
+
+    Args:
+        transport: Carries the requests.
+        requests: The request for each node, by node id.
+        timeout_s: How long to wait for all replies.
+        is_enough: Decides whether the replies received so far suffice, for example because they form a quorum.
+        stragglers_s: How much longer to wait for the remaining nodes once `is_enough` has returned True.
+
+    Returns:
+        A result for every node, in the order of `requests`. A node that did not reply in time has NoReply(sent=True).
+    """
+    arrivals: asyncio.Queue[tuple[int, PeerResult]] = asyncio.Queue()
+    for node_id, request in requests.items():
+        transport.send(node_id, request, lambda node_id, result: arrivals.put_nowait((node_id, result)))
+    results: dict[int, PeerResult] = {}
+    now_s = asyncio.get_running_loop().time
+    deadline_s = now_s() + timeout_s
+    with suppress(TimeoutError):
+        while len(results) < len(requests):
+            if is_enough is not None and is_enough(results):
+                deadline_s = min(deadline_s, now_s() + stragglers_s)
+            async with asyncio.timeout_at(deadline_s):
+                node_id, result = await arrivals.get()
+            results[node_id] = result
+    return {node_id: results.get(node_id, NoReply(sent=True)) for node_id in requests}
 
 
 class PeerTransport:

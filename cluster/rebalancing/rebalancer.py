@@ -13,7 +13,7 @@ from contextlib import suppress
 from kvstore.cluster.coordination.hints import Hints
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.coordination.writing.displaced_writes import MergeBack
-from kvstore.cluster.link.transport import ask
+from kvstore.cluster.link.transport import broadcast
 from kvstore.cluster.membership.epochs import advanced
 from kvstore.cluster.membership.topology import Phase, Topology
 from kvstore.cluster.protocol.messages import Respond, Unhealthy
@@ -172,11 +172,7 @@ class Mover:
         """Of all members that answer in that epoch. Raises EpochEnded."""
         context = self._parts.context
         node_ids = list(filter(context.peer_health.can_move, topology.by_node_id))
-        answers = await asyncio.gather(
-            *(ask(context.transport, node_id, request or Report(), ANSWER_S) for node_id in node_ids)
-        )
+        answers = await broadcast(context.transport, dict.fromkeys(node_ids, request or Report()), ANSWER_S)
         if self._parts.topology() is not topology:
             raise EpochEnded
-        return {
-            node_id: answer for node_id, answer in zip(node_ids, answers, strict=True) if isinstance(answer, Reported)
-        }
+        return {node_id: answer for node_id, answer in answers.items() if isinstance(answer, Reported)}

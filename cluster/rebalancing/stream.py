@@ -25,7 +25,7 @@ from zlib import crc32
 import msgspec
 
 from kvstore.cluster.coordination.services import NodeServices
-from kvstore.cluster.link.transport import ask
+from kvstore.cluster.link.transport import broadcast
 from kvstore.cluster.model.changes import RENEW, Merge
 from kvstore.cluster.model.consistency import majority
 from kvstore.cluster.model.requests import Written
@@ -212,11 +212,9 @@ class Stream:
 
     async def _ask_all(self, node_ids: Iterable[int], request: Request, kind: type[Granting]) -> dict[int, Granting]:
         """What each of them answers. Raises _Waits unless all grant it."""
-        asked = list(node_ids)
-        transport = self._parts.context.transport
-        answers = await asyncio.gather(*(ask(transport, node_id, request, ANSWER_S) for node_id in asked))
+        answers = await broadcast(self._parts.context.transport, dict.fromkeys(node_ids, request), ANSWER_S)
         granted: dict[int, Granting] = {}
-        for node_id, answer in zip(asked, answers, strict=True):
+        for node_id, answer in answers.items():
             if not isinstance(answer, kind):
                 why = answer.reason if isinstance(answer, Unhealthy) else "it does not answer"
                 raise _Waits(f"{self._topology.name_of(node_id)}: {why}")

@@ -19,6 +19,7 @@ from msgspec import Meta, Struct, msgpack
 from msgspec.structs import replace
 
 from kvstore.cluster.coordination.services import NodeServices
+from kvstore.cluster.link.transport import broadcast
 from kvstore.cluster.locks.replicated_register import ReplicatedRegisters
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.locks import state
@@ -26,10 +27,10 @@ from kvstore.cluster.model.locks.register import RegisterError
 from kvstore.cluster.model.locks.vote import vote_key
 from kvstore.cluster.model.requests import Listed, ListOutcome, ListRequest
 from kvstore.cluster.protocol.disk_full import REGISTER
-from kvstore.cluster.protocol.messages import Accept, AcceptedMany, AcceptMany
+from kvstore.cluster.protocol.messages import Accept, AcceptedMany, AcceptMany, PeerResult
 from kvstore.cluster.protocol.snapshot_entries import RESTORE_KEY, Entry, Mark
 from kvstore.cluster.runtime.workers import work_on_all
-from kvstore.cluster.snapshots.broadcast import Answers, Refusal, TooFew, ask_all
+from kvstore.cluster.snapshots.broadcast import Refusal, TooFew
 from kvstore.cluster.snapshots.restore_status import RestoreStatus
 from kvstore.storage.ballot import NONE, Ballot
 from kvstore.storage.record import Number
@@ -206,7 +207,7 @@ class Restoring:
             for node_id in topology.replicas_of(entry.key):
                 shares[node_id].append(accept)
 
-        def suffice(answers: Answers) -> bool:
+        def suffice(answers: dict[int, PeerResult]) -> bool:
             holders: dict[bytes, list[int]] = defaultdict(list)
             for node_id, answer in answers.items():
                 if isinstance(answer, AcceptedMany):
@@ -216,5 +217,7 @@ class Restoring:
 
         alive = filter(context.transport.is_alive, shares)
         requests = {node_id: context.under(topology.epoch, AcceptMany(shares[node_id])) for node_id in alive}
-        if not suffice(await ask_all(context.transport, requests, suffice, STEP_S, STRAGGLERS_S)):
+        if not suffice(
+            await broadcast(context.transport, requests, STEP_S, is_enough=suffice, stragglers_s=STRAGGLERS_S)
+        ):
             raise TooFew("too few replicas have taken it; `kvstore status` shows who is away or has no room")

@@ -12,12 +12,13 @@ from typing import Any
 from msgspec import Struct
 
 from kvstore.cluster.coordination.services import NodeServices
+from kvstore.cluster.link.transport import broadcast
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.protocol.acceptor import newest
-from kvstore.cluster.protocol.messages import INSPECTING_PROTOCOL, Unhealthy
+from kvstore.cluster.protocol.messages import INSPECTING_PROTOCOL, PeerResult, Unhealthy
 from kvstore.cluster.protocol.reader import shared_ballot
 from kvstore.cluster.protocol.snapshot_messages import CutPage, DropCut, Pause, ReadCut, Resume, SnapshotRequest
-from kvstore.cluster.snapshots.broadcast import Answers, Refusal, TooFew, ask_all
+from kvstore.cluster.snapshots.broadcast import Refusal, TooFew
 from kvstore.cluster.snapshots.preimages import GONE, PAUSE_S_MAX
 from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record
@@ -93,14 +94,19 @@ class Snapshots:
     async def _ask(self, topology: Topology, node_ids: Collection[int], request: SnapshotRequest) -> dict[int, Any]:
         """The grants, which are a majority of each partition's replicas."""
 
-        def grants(answers: Answers) -> Answers:
+        def grants(answers: dict[int, PeerResult]) -> dict[int, PeerResult]:
             return {node_id: answer for node_id, answer in answers.items() if isinstance(answer, request.grant)}
 
-        def suffice(answers: Answers) -> bool:
+        def suffice(answers: dict[int, PeerResult]) -> bool:
             return _are_majorities(topology, grants(answers))
 
-        times_s = (PAUSE_S_MAX * 0.75, PAUSED_STRAGGLERS_S) if isinstance(request, Pause) else (ANSWER_S, STRAGGLERS_S)
-        answers = await ask_all(self._context.transport, dict.fromkeys(node_ids, request), suffice, *times_s)
+        timeout_s, stragglers_s = (
+            (PAUSE_S_MAX * 0.75, PAUSED_STRAGGLERS_S) if isinstance(request, Pause) else (ANSWER_S, STRAGGLERS_S)
+        )
+        requests = dict.fromkeys(node_ids, request)
+        answers = await broadcast(
+            self._context.transport, requests, timeout_s, is_enough=suffice, stragglers_s=stragglers_s
+        )
         if suffice(answers):
             return grants(answers)
         missing = sorted(topology.by_node_id.keys() - grants(answers))
@@ -110,7 +116,7 @@ class Snapshots:
         may_have_it = [node_id for node_id in topology.by_node_id if answers.get(node_id) != GONE]
         raise TooFew(reasons) if _are_majorities(topology, may_have_it) else Gone(reasons)
 
-    def _why(self, node_id: int, answers: Answers) -> str:
+    def _why(self, node_id: int, answers: dict[int, PeerResult]) -> str:
         if isinstance(answer := answers.get(node_id), Unhealthy):
             return answer.reason
         is_older = self._context.peer_health.protocols.get(node_id, INSPECTING_PROTOCOL) < INSPECTING_PROTOCOL

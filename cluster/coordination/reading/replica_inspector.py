@@ -11,7 +11,7 @@ from typing import Literal, NamedTuple
 
 from kvstore.cluster.coordination.driver import ProtocolContext
 from kvstore.cluster.coordination.reading.listing import BEHIND_INTERNAL, keys_of
-from kvstore.cluster.link.transport import ask
+from kvstore.cluster.link.transport import broadcast
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.protocol.intents import visible
 from kvstore.cluster.protocol.messages import Held, PeerResult, Read, Scan, Scanned, Unhealthy
@@ -146,8 +146,7 @@ class Copies:
         transport = self._context.transport
         unasked = dict.fromkeys(node_ids)
         alive = list(filter(transport.is_alive, unasked))
-        answers = await asyncio.gather(*(ask(transport, node_id, request, timeout_s) for node_id in alive))
-        return unasked | dict(zip(alive, answers, strict=True))
+        return unasked | await broadcast(transport, dict.fromkeys(alive, request), timeout_s)
 
 
 def _copy(node: str, answer: PeerResult | None, entry: ScanEntry | None, now_ms: int) -> Copy:

@@ -13,7 +13,7 @@ from functools import partial
 import structlog
 
 from kvstore.cluster.coordination.services import NodeServices
-from kvstore.cluster.link.transport import ask
+from kvstore.cluster.link.transport import broadcast
 from kvstore.cluster.monitors.disk import Reclaiming
 from kvstore.cluster.protocol.messages import PeerReply, PeerResult, Request, Respond, Unhealthy
 from kvstore.cluster.protocol.repair_messages import Confirm, Gate, Gated, Purge, Purged
@@ -183,10 +183,7 @@ class Floors:
 
     async def _ask(self, node_ids: Iterable[int], request: Request, timeout_s: float) -> dict[int, PeerResult]:
         """Sends one request to all of them at once; what has not come in time is lost."""
-        asked = list(node_ids)
-        transport = self._parts.context.transport
-        answers = await asyncio.gather(*(ask(transport, node_id, request, timeout_s) for node_id in asked))
-        return dict(zip(asked, answers, strict=True))
+        return await broadcast(self._parts.context.transport, dict.fromkeys(node_ids, request), timeout_s)
 
     def _name(self, node_id: int) -> str:
         return self._parts.topology().name_of(node_id)

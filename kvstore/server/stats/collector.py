@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Sequence
 
 from kvstore.api.stats_report import MemberStats, Report, State
 from kvstore.cluster.coordination.driver import ProtocolContext
-from kvstore.cluster.link.transport import ask
+from kvstore.cluster.link.transport import broadcast
 from kvstore.cluster.membership.topology import Member
-from kvstore.cluster.protocol.messages import INSPECTING_PROTOCOL, NoReply
+from kvstore.cluster.protocol.messages import INSPECTING_PROTOCOL, NoReply, PeerResult
 from kvstore.cluster.protocol.stats_messages import AskStats, Figures, Stats
 from kvstore.server.stats.slow_node import judge
 
@@ -19,15 +18,27 @@ ANSWER_S = 1.5
 
 async def survey(node: str, members: Sequence[Member], context: ProtocolContext) -> Report:
     """What this node finds within ANSWER_S."""
-    answers = await asyncio.gather(*(_ask(member.node_id, context) for member in members))
-    found = [MemberStats(member.name, member.zone, *told) for member, told in zip(members, answers, strict=True)]
+    protocols = context.peer_health.protocols
+    requests: dict[int, AskStats] = {}
+    states: dict[int, tuple[State, Figures | None]] = {}
+    for member in members:
+        protocol = protocols.get(member.node_id, 0)
+        if protocol >= INSPECTING_PROTOCOL:
+            requests[member.node_id] = AskStats()
+        else:
+            states[member.node_id] = (
+                "older" if protocol and context.transport.is_alive(member.node_id) else "down",
+                None,
+            )
+    for node_id, result in (await broadcast(context.transport, requests, ANSWER_S)).items():
+        states[node_id] = _state_of(result)
+    found = [MemberStats(member.name, member.zone, *states[member.node_id]) for member in members]
     return Report(node, found, judge(found))
 
 
-async def _ask(node_id: int, context: ProtocolContext) -> tuple[State, Figures | None]:
-    if (protocol := context.peer_health.protocols.get(node_id, 0)) < INSPECTING_PROTOCOL:
-        return "older" if protocol and context.transport.is_alive(node_id) else "down", None
-    match await ask(context.transport, node_id, AskStats(), ANSWER_S):
+def _state_of(result: PeerResult) -> tuple[State, Figures | None]:
+    """Return the state of a member, and its statistics if it sent any, from the result of the request to it."""
+    match result:
         case Stats(figures):
             return "ok", figures
         case NoReply(sent):
