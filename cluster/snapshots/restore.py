@@ -30,7 +30,7 @@ from kvstore.cluster.protocol.disk_full import REGISTER
 from kvstore.cluster.protocol.messages import Accept, AcceptedMany, AcceptMany, PeerResult
 from kvstore.cluster.protocol.snapshot_entries import RESTORE_KEY, Entry, Mark
 from kvstore.cluster.runtime.workers import work_on_all
-from kvstore.cluster.snapshots.broadcast import Refusal, TooFew
+from kvstore.cluster.snapshots.errors import Refusal, TooFew
 from kvstore.cluster.snapshots.restore_status import RestoreStatus
 from kvstore.storage.ballot import NONE, Ballot
 from kvstore.storage.record import Number

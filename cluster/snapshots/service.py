@@ -18,7 +18,7 @@ from kvstore.cluster.protocol.acceptor import newest
 from kvstore.cluster.protocol.messages import INSPECTING_PROTOCOL, PeerResult, Unhealthy
 from kvstore.cluster.protocol.reader import shared_ballot
 from kvstore.cluster.protocol.snapshot_messages import CutPage, DropCut, Pause, ReadCut, Resume, SnapshotRequest
-from kvstore.cluster.snapshots.broadcast import Refusal, TooFew
+from kvstore.cluster.snapshots.errors import Refusal, TooFew
 from kvstore.cluster.snapshots.preimages import GONE, PAUSE_S_MAX
 from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record

@@ -25,7 +25,7 @@ from kvstore.cluster.model.requests import (
 from kvstore.cluster.node import ClusterNode
 from kvstore.cluster.protocol.intents import Applied
 from kvstore.cluster.protocol.snapshot_entries import Entry
-from kvstore.cluster.snapshots.broadcast import Refusal
+from kvstore.cluster.snapshots.errors import Refusal
 from kvstore.cluster.snapshots.service import ANSWER_S, Snapshot
 from kvstore.cluster.transactions.outcomes import Ended, NameReused, NotYetSupported, Once, TransactionRequest
 from tests.simulation.clients import BURST_MAX, Client, Holder, text_of

@@ -43,7 +43,7 @@ from kvstore.cluster.recovery.quarantine import condemn
 from kvstore.cluster.recovery.startup_check import RECOVERY
 from kvstore.cluster.runtime.clock import TEST_CLOCK, BentClock, Clock, SystemClock
 from kvstore.cluster.runtime.tasks import Tasks, settle, until
-from kvstore.cluster.snapshots.broadcast import TooFew
+from kvstore.cluster.snapshots.errors import TooFew
 from kvstore.cluster.snapshots.restore import Restoring
 from kvstore.cluster.snapshots.service import Snapshots
 from kvstore.cluster.transactions.outcomes import TransactionOutcome, TransactionRequest

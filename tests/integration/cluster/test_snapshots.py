@@ -9,7 +9,7 @@ import pytest
 from kvstore.cluster.model.requests import Written
 from kvstore.cluster.protocol.snapshot_messages import Resume
 from kvstore.cluster.repair.tombstone_gc.collector import PASS_S, PURGE_AFTER_S
-from kvstore.cluster.snapshots.broadcast import TooFew
+from kvstore.cluster.snapshots.errors import TooFew
 from kvstore.cluster.snapshots.preimages import PAUSE_S_MAX, UNREAD_S_MAX
 from tests.support.in_process_cluster import TURN_S, Fate, form_cluster, until
 

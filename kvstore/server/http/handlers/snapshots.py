@@ -16,7 +16,7 @@ from kvstore.cluster.protocol.disk_full import REGISTER, TOKENS_KEY
 from kvstore.cluster.protocol.intents import DECISIONS, decision_of
 from kvstore.cluster.protocol.messages import KEY_BYTES_MAX
 from kvstore.cluster.protocol.snapshot_entries import RESTORE_KEY, Entry, Mark
-from kvstore.cluster.snapshots.broadcast import Refusal, TooFew
+from kvstore.cluster.snapshots.errors import Refusal, TooFew
 from kvstore.cluster.snapshots.restore import LOCKS, STEP_S, VOTES, Part
 from kvstore.cluster.snapshots.service import Gone
 from kvstore.server.auth import tokens

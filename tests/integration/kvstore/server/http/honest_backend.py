@@ -36,7 +36,7 @@ from kvstore.cluster.protocol.intents import Applied
 from kvstore.cluster.protocol.repair_messages import PartitionRepaired
 from kvstore.cluster.rebalancing.outcomes import Plan
 from kvstore.cluster.runtime.clock import SystemClock
-from kvstore.cluster.snapshots.broadcast import TooFew
+from kvstore.cluster.snapshots.errors import TooFew
 from kvstore.cluster.transactions.outcomes import Ended, NotYetSupported, TransactionOutcome, TransactionRequest
 from kvstore.cluster.watching.events import Blind, Watcher
 from kvstore.cluster.watching.service import Watch
