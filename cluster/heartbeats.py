@@ -16,7 +16,9 @@ from kvstore.cluster.link.transport import broadcast
 from kvstore.cluster.membership.failure_detector import HEARTBEAT_INTERVAL_S
 from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.monitors.clock_skew import WallWatch
-from kvstore.cluster.protocol.messages import LATEST_PROTOCOL, Alive, Heartbeat, PeerResult, Respond
+from kvstore.cluster.protocol.heartbeat_messages import Alive, Heartbeat
+from kvstore.cluster.protocol.messages import PeerResult, Respond
+from kvstore.cluster.protocol.versions import LATEST_PROTOCOL
 from kvstore.cluster.recovery.state_loss import Recollection
 from kvstore.cluster.snapshots.restore_status import RestoreStatus
 

@@ -36,10 +36,12 @@ from kvstore.cluster.locks.service import ClusterLocks
 from kvstore.cluster.membership.failure_detector import HEARTBEAT_INTERVAL_S
 from kvstore.cluster.membership.health import NodeHealth, PeerHealth
 from kvstore.cluster.membership.topology import Topology
+from kvstore.cluster.model.keys import TOKENS_KEY
 from kvstore.cluster.model.requests import FencedReadOutcome, ReadRequest
+from kvstore.cluster.model.stats import Figures
 from kvstore.cluster.monitors.clock_skew import WallWatch
 from kvstore.cluster.monitors.disk import RESERVE_BYTES, DiskWatch
-from kvstore.cluster.protocol.disk_full import TOKENS_KEY
+from kvstore.cluster.protocol.heartbeat_messages import Heartbeat
 from kvstore.cluster.protocol.lock_messages import LockRequest
 from kvstore.cluster.protocol.messages import (
     AcceptMany,
@@ -47,7 +49,6 @@ from kvstore.cluster.protocol.messages import (
     DigestRead,
     Forward,
     ForwardMany,
-    Heartbeat,
     Held,
     OnTopology,
     PeerResult,
@@ -76,7 +77,7 @@ from kvstore.cluster.protocol.repair_messages import (
     RepairPartition,
 )
 from kvstore.cluster.protocol.snapshot_messages import SnapshotRequest
-from kvstore.cluster.protocol.stats_messages import AskStats, Figures, Stats
+from kvstore.cluster.protocol.stats_messages import AskStats, Stats
 from kvstore.cluster.protocol.trace_messages import Recount
 from kvstore.cluster.protocol.watch_messages import AskExpiring, Follow
 from kvstore.cluster.rebalancing.admin import Admin

@@ -21,7 +21,7 @@ from kvstore.storage.request_log import RequestLog, inheriting
 Number = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
 """What fits a column of the database."""
 INTENT_TYPE = "\0intent"
-"""The content type, which no application can give, of a key that a transaction holds: cluster/protocol/intents.py."""
+"""The content type, which no application can give, of a key that a transaction holds: cluster/model/intents.py."""
 
 
 class Lineage(msgspec.Struct, frozen=True, array_like=True, gc=False):

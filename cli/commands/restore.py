@@ -12,7 +12,7 @@ from kvstore.cli.common.errors import CommandFailed, ExitCode, in_words
 from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.output import note, show_fields
 from kvstore.cli.common.progress import Progress
-from kvstore.cluster.protocol.snapshot_entries import Entry
+from kvstore.cluster.model.snapshot_entries import Entry
 from kvstore.errors import KvstoreError
 from kvstore.tools.backup.chain import chain_of, entries_of
 from kvstore.tools.backup.snapshot_client import accept_partial, restore

@@ -32,6 +32,7 @@ from kvstore.cluster.membership.health import HealthFlag, NodeHealth
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.changes import Put, highest_seen
 from kvstore.cluster.model.consistency import Level, fitted
+from kvstore.cluster.model.intents import decision_of, intent_of
 from kvstore.cluster.model.requests import (
     BadFence,
     Conflict,
@@ -50,7 +51,6 @@ from kvstore.cluster.model.requests import (
     WriteRequest,
 )
 from kvstore.cluster.protocol.disk_full import change_needs_room
-from kvstore.cluster.protocol.intents import decision_of, intent_of
 from kvstore.cluster.protocol.messages import Change, Outcome, Settled
 from kvstore.cluster.protocol.reader import Agreed, NeedsSettling, Newest, StrongRead, WeakRead
 from kvstore.cluster.replica.replica import Replica

@@ -15,7 +15,7 @@ from collections.abc import Awaitable, Callable
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.locks.state import decode, lock_key
 from kvstore.cluster.model.requests import BadFence, Fence, Found, Overloaded, ReadOutcome, ReadRequest, Unavailable
-from kvstore.cluster.protocol.snapshot_entries import RESTORE_KEY, Mark
+from kvstore.cluster.model.snapshot_entries import RESTORE_KEY, Mark
 
 REMEMBERED_MAX = 10_000
 """Fences that a node knows to have been granted: 5 MB where all names are of the longest kind. One that has fallen out

@@ -21,8 +21,8 @@ from kvstore.cluster.link.span_recorder import Recorder
 from kvstore.cluster.link.tls import Tls, TlsLayer
 from kvstore.cluster.membership.topology import Member, Topology, decode_topology, encode_topology
 from kvstore.cluster.model.changes import Merge
+from kvstore.cluster.model.intents import CommitOrAbort, WriteIntent
 from kvstore.cluster.model.operations import Edit, Edited
-from kvstore.cluster.protocol.intents import CommitOrAbort, WriteIntent
 from kvstore.cluster.protocol.messages import (
     Accept,
     DigestRead,

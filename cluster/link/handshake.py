@@ -22,7 +22,7 @@ from hashlib import sha256
 
 import msgspec
 
-from kvstore.cluster.protocol.messages import FIXED_PROTOCOL, MOVING_PROTOCOL
+from kvstore.cluster.protocol.versions import FIXED_PROTOCOL, MOVING_PROTOCOL
 
 PROTOCOL_VERSION = FIXED_PROTOCOL
 """What a node says of itself until members have changed; then MOVING_PROTOCOL, which older nodes refuse."""

@@ -16,7 +16,8 @@ from kvstore.cluster.link.frames import Home, encode
 from kvstore.cluster.link.handshake import Identity, Proof, why_turned_away
 from kvstore.cluster.membership.failure_detector import HEARTBEAT_INTERVAL_S, FailureDetector
 from kvstore.cluster.membership.topology import Topology
-from kvstore.cluster.protocol.messages import MOVING_PROTOCOL, AcceptMany, NoReply, PeerResult, Request
+from kvstore.cluster.protocol.messages import AcceptMany, NoReply, PeerResult, Request
+from kvstore.cluster.protocol.versions import MOVING_PROTOCOL
 from kvstore.cluster.runtime.tasks import Tasks, settle
 
 KEPT_BYTES_MAX = 128 * 1024

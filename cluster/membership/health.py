@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from enum import IntFlag
 
-from kvstore.cluster.protocol.messages import LATEST_PROTOCOL, MOVING_PROTOCOL, REQUEST_LOG_PROTOCOL
+from kvstore.cluster.protocol.versions import LATEST_PROTOCOL, MOVING_PROTOCOL, REQUEST_LOG_PROTOCOL
 
 
 class HealthFlag(IntFlag):

@@ -22,7 +22,7 @@ from collections.abc import Callable
 import msgspec
 from msgspec import structs
 
-from kvstore.cluster.protocol.messages import Remembered
+from kvstore.cluster.protocol.heartbeat_messages import Remembered
 
 PEERS = "peers"
 """The fact under which this is on disk."""

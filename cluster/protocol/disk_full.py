@@ -8,15 +8,12 @@ of locks and votes are small, and written over.
 from __future__ import annotations
 
 from kvstore.cluster.model.changes import Compute, Merge, Put
+from kvstore.cluster.model.intents import WriteIntent
+from kvstore.cluster.model.keys import REGISTER
 from kvstore.cluster.model.operations import Edit
-from kvstore.cluster.protocol.intents import WriteIntent
 from kvstore.cluster.protocol.messages import Change
 from kvstore.storage.record import Record, is_intent
 
-REGISTER = b"\0"
-"""What the key of a register begins with, and no application's."""
-TOKENS_KEY = REGISTER + b"tokens"
-"""That of the register which every node with authentication reads all the time."""
 REGISTER_BYTES_MAX = 4_096
 """A larger one is written over by one that is no larger."""
 

@@ -7,14 +7,16 @@ the sender acts under stands once in each frame and holds for every message in i
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Annotated, ClassVar
+from typing import ClassVar
 
 import msgspec
 
 from kvstore.cluster.model.changes import Merge, Put, Settle
+from kvstore.cluster.model.intents import TransactionStep
+from kvstore.cluster.model.keys import Key
 from kvstore.cluster.model.operations import Edit, Edited, InvalidValue
 from kvstore.cluster.model.requests import Conflict, Overloaded, Unavailable, Unknown, Written
-from kvstore.cluster.protocol.intents import TransactionStep
+from kvstore.cluster.protocol.heartbeat_messages import Alive, Heartbeat
 from kvstore.cluster.protocol.lock_messages import LockReply, LockRequest
 from kvstore.cluster.protocol.prepared import Summary
 from kvstore.cluster.protocol.rebalancing_messages import MovingReply, MovingRequest
@@ -26,24 +28,6 @@ from kvstore.cluster.protocol.watch_messages import AskExpiring, Expiring, Follo
 from kvstore.storage.ballot import NONE, Ballot
 from kvstore.storage.engine import ScanEntry
 from kvstore.storage.record import Record
-
-FIXED_PROTOCOL = 4
-MOVING_PROTOCOL = 5
-EDITING_PROTOCOL = 6
-INSPECTING_PROTOCOL = 7
-PRECEDENCE_PROTOCOL = 8
-"""Versions of all this: with fixed members; with members that change; with edits, transactions and watches; with
-snapshots, traces and statistics; with primaries that heed a transaction's precedence. Each only adds messages, and
-fields at the end of others, which older nodes pass over; its messages go only to who has said that he speaks it."""
-REQUEST_LOG_PROTOCOL = 9
-"""Records have request logs, and puts and edits can have request ids (retries.py)."""
-VERDICT_LOOKUP_PROTOCOL = 10
-"""Weak reads look up the verdict of an intent, so a transaction may respond before it unlocks. It adds no message."""
-LATEST_PROTOCOL = VERDICT_LOOKUP_PROTOCOL
-KEY_BYTES_MAX = 1_024
-"""Applications and peers are held to it. A key stands in the request line, three characters a byte when escaped: two
-of them fit aiohttp's 8,190."""
-Key = Annotated[bytes, msgspec.Meta(min_length=1, max_length=KEY_BYTES_MAX)]
 
 UNSEEN = -1
 """In place of a ballot: it is not known."""
@@ -175,41 +159,6 @@ class Scanned(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=28):
     complete: bool
 
 
-class Remembered(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """What one member remembers of another: enough to notice that it has lost its memory."""
-
-    incarnation: str
-    """Of the folder that it last worked on as a full member."""
-    commit_sequence: int
-    """The highest that was heard from it before the run of its process that asks."""
-    is_superseded: bool = False
-    """Another run of its process came after the one that asks: two work on copies of one folder."""
-    was_recovering: bool = False
-    """Another run of its process had lost its memory, and was heard last while it learned it anew."""
-
-
-class Alive(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=29):
-    """The reply to a heartbeat."""
-
-    wall_ms: int
-    commit_sequence: int
-    fitness: int = 0
-    """What this node can do just now: the bits of membership/fitness.py."""
-    remembered: Remembered | None = None
-    """What this node remembers of the one that beats; None when it never heard of it."""
-    ballot: Ballot = NONE
-    """No ballot that this node gave out or was told of so far is above this one."""
-    is_noted: bool = True
-    """Whether this node has on its disk whose folder the one that beats works on, or worked on before. Until then it
-    may forget that it was asked, and its word that it remembers nothing is no answer yet."""
-    recall: int = 0
-    """How well this node remembers it: Recall, of repair/amnesia/verification.py."""
-    protocol: int = FIXED_PROTOCOL
-    """The highest that this node speaks."""
-    restore_state: int = 0
-    """See snapshots/restore_status.py. Older nodes ignore it."""
-
-
 # -- requests --------------------------------------------------------------------------------------------------
 
 
@@ -296,25 +245,6 @@ class Scan(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=5):
     after: bytes | None
     limit: int
     values: bool
-
-
-class Heartbeat(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=10):
-    """I am here."""
-
-    grant: ClassVar[type] = Alive
-    wall_ms: int
-    commit_sequence: int
-    fitness: int = 0
-    """As in Alive."""
-    node_id: int = -1
-    """Of the node that beats."""
-    incarnation: str = ""
-    """Of the folder that it works on."""
-    boot: int = 0
-    """Drawn anew at each start: tells one run of its process from another (membership/peer_memory.py)."""
-    protocol: int = FIXED_PROTOCOL
-    restore_state: int = 0
-    """As in Alive."""
 
 
 class AskRunning(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=60):

@@ -46,10 +46,10 @@ from collections.abc import Callable, Generator
 import msgspec
 
 from kvstore.cluster.model.changes import OLDEST, Compute, Merge, Put, Settle, is_unconditional_put
+from kvstore.cluster.model.intents import TransactionStep, WriteIntent
 from kvstore.cluster.model.operations import Edit
 from kvstore.cluster.protocol import retries
 from kvstore.cluster.protocol.acceptor import newest
-from kvstore.cluster.protocol.intents import TransactionStep, WriteIntent
 from kvstore.cluster.protocol.messages import (
     Accept,
     Accepted,

@@ -10,7 +10,7 @@ from itertools import zip_longest
 from kvstore.cluster.membership.epochs import remains
 from kvstore.cluster.membership.topology import Move, Topology
 from kvstore.cluster.model.consistency import majority
-from kvstore.cluster.protocol.disk_full import TOKENS_KEY
+from kvstore.cluster.model.keys import TOKENS_KEY
 from kvstore.cluster.protocol.rebalancing_messages import Weighed
 from kvstore.cluster.rebalancing.outcomes import Loss, Plan, Share, Transfer
 from kvstore.storage.keyspace import partition_of

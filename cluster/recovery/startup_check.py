@@ -16,7 +16,7 @@ from enum import Enum, IntEnum
 
 from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.model.consistency import majority
-from kvstore.cluster.protocol.messages import Remembered
+from kvstore.cluster.protocol.heartbeat_messages import Remembered
 
 NO_BARS = HealthFlag(0)
 UNVERIFIED_FROM = "unverified_from"

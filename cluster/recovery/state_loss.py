@@ -32,7 +32,7 @@ from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.membership.peer_history import PEERS, PeerMemory
 from kvstore.cluster.membership.topology import Topology
-from kvstore.cluster.protocol.messages import Alive, Heartbeat, Remembered
+from kvstore.cluster.protocol.heartbeat_messages import Alive, Heartbeat, Remembered
 from kvstore.cluster.recovery.partition_recovery import Recovery, Witness
 from kvstore.cluster.recovery.quarantine import Quarantine, Scrubbing
 from kvstore.cluster.recovery.rounds import Rounds

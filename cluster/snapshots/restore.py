@@ -22,13 +22,13 @@ from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.link.transport import broadcast
 from kvstore.cluster.locks.replicated_register import ReplicatedRegisters
 from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.model.keys import REGISTER
 from kvstore.cluster.model.locks import state
 from kvstore.cluster.model.locks.register import RegisterError
 from kvstore.cluster.model.locks.vote import vote_key
 from kvstore.cluster.model.requests import Listed, ListOutcome, ListRequest
-from kvstore.cluster.protocol.disk_full import REGISTER
+from kvstore.cluster.model.snapshot_entries import RESTORE_KEY, Entry, Mark
 from kvstore.cluster.protocol.messages import Accept, AcceptedMany, AcceptMany, PeerResult
-from kvstore.cluster.protocol.snapshot_entries import RESTORE_KEY, Entry, Mark
 from kvstore.cluster.runtime.workers import work_on_all
 from kvstore.cluster.snapshots.errors import Refusal, TooFew
 from kvstore.cluster.snapshots.restore_status import RestoreStatus

@@ -10,7 +10,7 @@ from __future__ import annotations
 import structlog
 
 from kvstore.cluster.coordination.services import NodeServices
-from kvstore.cluster.protocol.snapshot_entries import Mark
+from kvstore.cluster.model.snapshot_entries import Mark
 
 RESTORE_STATE = "restore_state"
 """The fact that stores RestoreStatus.state as a decimal number."""

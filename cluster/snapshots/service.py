@@ -15,9 +15,10 @@ from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.link.transport import broadcast
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.protocol.acceptor import newest
-from kvstore.cluster.protocol.messages import INSPECTING_PROTOCOL, PeerResult, Unhealthy
+from kvstore.cluster.protocol.messages import PeerResult, Unhealthy
 from kvstore.cluster.protocol.reader import shared_ballot
 from kvstore.cluster.protocol.snapshot_messages import CutPage, DropCut, Pause, ReadCut, Resume, SnapshotRequest
+from kvstore.cluster.protocol.versions import INSPECTING_PROTOCOL
 from kvstore.cluster.snapshots.errors import Refusal, TooFew
 from kvstore.cluster.snapshots.preimages import GONE, PAUSE_S_MAX
 from kvstore.storage.ballot import NONE

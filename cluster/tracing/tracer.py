@@ -16,8 +16,9 @@ from kvstore.cluster.coordination.driver import ProtocolContext
 from kvstore.cluster.link.span_recorder import COMMIT, FORWARD, HERE, LONG_S, STALL, Keys, Recorder, Wait
 from kvstore.cluster.link.transport import ask
 from kvstore.cluster.membership.topology import Topology
-from kvstore.cluster.protocol.messages import INSPECTING_PROTOCOL, Respond
+from kvstore.cluster.protocol.messages import Respond
 from kvstore.cluster.protocol.trace_messages import BUDGET_S, Cause, Recount, Recounted, Span
+from kvstore.cluster.protocol.versions import INSPECTING_PROTOCOL
 from kvstore.cluster.runtime.tasks import until
 from kvstore.cluster.tracing.attribution import critical_path, cut, moved
 

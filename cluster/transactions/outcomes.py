@@ -7,9 +7,9 @@ from hashlib import blake2b
 
 from msgspec import Struct
 
+from kvstore.cluster.model.intents import DECISIONS, Applied, TxnOutcome
 from kvstore.cluster.model.operations import Edit, Failed, Set
 from kvstore.cluster.model.requests import BadFence, NoDiskSpace, Overloaded, Unavailable, Unknown
-from kvstore.cluster.protocol.intents import DECISIONS, Applied, TxnOutcome
 from kvstore.storage.keyspace import partition_of, with_suffix_in
 
 

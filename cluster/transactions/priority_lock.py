@@ -11,7 +11,7 @@ from collections.abc import Iterator, Set
 from contextlib import contextmanager
 from enum import Enum, auto
 
-from kvstore.cluster.protocol.disk_full import REGISTER
+from kvstore.cluster.model.keys import REGISTER
 
 PRECEDENCE = REGISTER + b"precedence"
 IN_ORDER_KEYS_MAX = 12

@@ -13,9 +13,7 @@ from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.coordination.writing.intent_waiters import Line, Lines
 from kvstore.cluster.link.transport import ask
 from kvstore.cluster.model.changes import SETTLE
-from kvstore.cluster.model.operations import Edit, Edited, Failed, InvalidValue
-from kvstore.cluster.model.requests import Conflict, NoDiskSpace, Overloaded, Unavailable, Unknown
-from kvstore.cluster.protocol.intents import (
+from kvstore.cluster.model.intents import (
     BUSY,
     DECISIONS,
     AllowExpiry,
@@ -28,19 +26,10 @@ from kvstore.cluster.protocol.intents import (
     decision_of,
     intent_of,
 )
-from kvstore.cluster.protocol.messages import (
-    EDITING_PROTOCOL,
-    PRECEDENCE_PROTOCOL,
-    VERDICT_LOOKUP_PROTOCOL,
-    AskRunning,
-    Change,
-    Outcome,
-    Respond,
-    Running,
-    Scan,
-    Scanned,
-    Settled,
-)
+from kvstore.cluster.model.operations import Edit, Edited, Failed, InvalidValue
+from kvstore.cluster.model.requests import Conflict, NoDiskSpace, Overloaded, Unavailable, Unknown
+from kvstore.cluster.protocol.messages import AskRunning, Change, Outcome, Respond, Running, Scan, Scanned, Settled
+from kvstore.cluster.protocol.versions import EDITING_PROTOCOL, PRECEDENCE_PROTOCOL, VERDICT_LOOKUP_PROTOCOL
 from kvstore.cluster.runtime.tasks import settle, until
 from kvstore.cluster.transactions import transaction
 from kvstore.cluster.transactions.confirmation import IntentChecker

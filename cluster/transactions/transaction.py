@@ -24,9 +24,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 
 from msgspec.structs import replace
 
-from kvstore.cluster.model.operations import Edit, Edited, Evaluated, Failed, InvalidValue, run
-from kvstore.cluster.model.requests import Conflict, Overloaded, Unavailable, Unknown
-from kvstore.cluster.protocol.intents import (
+from kvstore.cluster.model.intents import (
     BUSY,
     Applied,
     Attempt,
@@ -39,6 +37,8 @@ from kvstore.cluster.protocol.intents import (
     decision_of,
     intent_of,
 )
+from kvstore.cluster.model.operations import Edit, Edited, Evaluated, Failed, InvalidValue, run
+from kvstore.cluster.model.requests import Conflict, Overloaded, Unavailable, Unknown
 from kvstore.cluster.protocol.messages import Outcome, Settled
 from kvstore.cluster.transactions.outcomes import Ended, NameReused, TransactionRequest
 from kvstore.storage.ballot import NONE

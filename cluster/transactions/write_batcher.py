@@ -12,9 +12,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from kvstore.cluster.model.operations import Edit, Edited, Evaluated, Set, run
-from kvstore.cluster.model.requests import Condition, ConditionKind, Overloaded
-from kvstore.cluster.protocol.intents import (
+from kvstore.cluster.model.intents import (
     BUSY,
     VERDICT_KEPT_MS,
     Applied,
@@ -24,6 +22,8 @@ from kvstore.cluster.protocol.intents import (
     WriteIntent,
     intent_of,
 )
+from kvstore.cluster.model.operations import Edit, Edited, Evaluated, Set, run
+from kvstore.cluster.model.requests import Condition, ConditionKind, Overloaded
 from kvstore.cluster.protocol.messages import Settled
 from kvstore.cluster.runtime.tasks import Tasks, settle
 from kvstore.cluster.transactions.outcomes import TransactionOutcome, TransactionRequest

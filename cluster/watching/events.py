@@ -12,7 +12,7 @@ from typing import Literal, NamedTuple, Protocol
 
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.consistency import majority
-from kvstore.cluster.protocol.intents import locks_absent_key
+from kvstore.cluster.model.intents import locks_absent_key
 from kvstore.cluster.protocol.watch_messages import Note
 from kvstore.storage.record import INTENT_TYPE, Record
 

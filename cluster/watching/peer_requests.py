@@ -10,7 +10,8 @@ from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.link.transport import ask
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import Found, ReadOutcome, ReadRequest
-from kvstore.cluster.protocol.messages import EDITING_PROTOCOL, PeerResult, Request
+from kvstore.cluster.protocol.messages import PeerResult, Request
+from kvstore.cluster.protocol.versions import EDITING_PROTOCOL
 from kvstore.cluster.runtime.byte_pool import BytePool, in_chunks
 from kvstore.cluster.watching.events import Blind
 from kvstore.storage.record import Record

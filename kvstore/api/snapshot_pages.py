@@ -6,8 +6,8 @@ from collections.abc import Iterable, Iterator
 
 from msgspec import Struct
 
-from kvstore.cluster.protocol.intents import DECISIONS, TxnOutcome, decision_of, intent_of
-from kvstore.cluster.protocol.snapshot_entries import Entry
+from kvstore.cluster.model.intents import DECISIONS, TxnOutcome, decision_of, intent_of
+from kvstore.cluster.model.snapshot_entries import Entry
 from kvstore.storage.record import INTENT_TYPE
 
 

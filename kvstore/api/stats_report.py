@@ -6,7 +6,7 @@ from typing import Literal
 
 import msgspec
 
-from kvstore.cluster.protocol.stats_messages import Figures
+from kvstore.cluster.model.stats import Figures
 
 State = Literal["ok", "silent", "down", "older", "changing"]
 """It has told its figures; did not answer in time; is not connected; has a version without them; has another epoch."""

@@ -11,11 +11,11 @@ from typing import get_args
 from kvstore.api import limits
 from kvstore.api.durations import in_words
 from kvstore.cluster.model.consistency import Level, QuorumTooLarge, QuorumTooSmall, quorum_size
+from kvstore.cluster.model.keys import KEY_BYTES_MAX
 from kvstore.cluster.model.locks import state
 from kvstore.cluster.model.locks.vote import VALUE_BYTES_MAX, Proposal
 from kvstore.cluster.model.operations import DIGITS_MAX, Add, Edit
 from kvstore.cluster.model.requests import ALWAYS, Condition, Fence
-from kvstore.cluster.protocol.messages import KEY_BYTES_MAX
 from kvstore.errors import BadFence, BadRequest, NeedsStrong, TooLarge
 from kvstore.values import Count
 

@@ -20,10 +20,10 @@ from kvstore.backends.arguments import bytes_of
 from kvstore.cluster.model import operations as edits
 from kvstore.cluster.model.changes import OLDEST, highest_seen
 from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.model.keys import KEY_BYTES_MAX
 from kvstore.cluster.model.locks import vote
 from kvstore.cluster.model.locks.state import LockState
 from kvstore.cluster.model.requests import ALWAYS, BadFence, Condition, ConditionKind, Conflict, Fence
-from kvstore.cluster.protocol.messages import KEY_BYTES_MAX
 from kvstore.errors import KIND_OF_CODE, KvstoreError, NotApplied
 from kvstore.storage.ballot import NONE, parse_version, version_text
 from kvstore.storage.record import Record

@@ -13,7 +13,7 @@ from kvstore.cluster.link.frames import LENGTH_BYTES, Replies, Requests, encode
 from kvstore.cluster.membership.failure_detector import HEARTBEAT_INTERVAL_S
 from kvstore.cluster.membership.topology import Member, Move, Phase, Placement, Topology, encode_topology
 from kvstore.cluster.model.placement import rearranged, replica_set
-from kvstore.cluster.protocol.messages import Alive, Heartbeat, Remembered
+from kvstore.cluster.protocol.heartbeat_messages import Alive, Heartbeat, Remembered
 from kvstore.cluster.rebalancing.outcomes import Plan, Share, Transfer
 from kvstore.storage.ballot import BALLOT_MAX, EPOCH_MS
 

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from kvstore.backends.cluster.request_ids import Series
 from kvstore.cluster.coordination.driver import SWEEP_S
 from kvstore.cluster.model.consistency import Level, majority
+from kvstore.cluster.model.intents import Applied
 from kvstore.cluster.model.locks.outcomes import LockGranted, LockLost
 from kvstore.cluster.model.locks.state import Wish, token_digest
 from kvstore.cluster.model.locks.vote import Decision, Proposal, Voted
@@ -39,7 +40,6 @@ from kvstore.cluster.model.requests import (
     Written,
 )
 from kvstore.cluster.node import ClusterNode
-from kvstore.cluster.protocol.intents import Applied
 from kvstore.cluster.transactions.outcomes import Ended
 from kvstore.storage.request_log import RequestId
 from tests.simulation.journal import Operation, Violation

@@ -7,7 +7,7 @@ from itertools import count
 from typing import Any
 from unittest.mock import patch
 
-from kvstore.cluster.protocol.intents import Applied, TransactionStep, WriteIntent
+from kvstore.cluster.model.intents import Applied, TransactionStep, WriteIntent
 from tests.simulation.journal import Violation
 from tests.simulation.ledger import SNAPSHOT
 from tests.simulation.machine import Machine

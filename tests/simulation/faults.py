@@ -27,11 +27,11 @@ from kvstore.cluster.coordination.writing.unprepared import UnpreparedPuts
 from kvstore.cluster.membership.epochs import turned_back
 from kvstore.cluster.membership.topology import Move, Phase, Topology
 from kvstore.cluster.model.changes import Merge, Put
+from kvstore.cluster.model.intents import Attempt, ResolveIntent, TxnRecord, WriteIntent, decision_of
 from kvstore.cluster.model.locks.state import LockState, acquired, released
 from kvstore.cluster.model.requests import Unavailable
 from kvstore.cluster.protocol import retries
 from kvstore.cluster.protocol.acceptor import Acceptor, newest
-from kvstore.cluster.protocol.intents import Attempt, ResolveIntent, TxnRecord, WriteIntent, decision_of
 from kvstore.cluster.protocol.messages import Accept, Accepted, NoReply, PeerResult
 from kvstore.cluster.protocol.prepared import Prepared, PreparedBallots, prepared_from
 from kvstore.cluster.protocol.proposer import Proposer
@@ -695,7 +695,7 @@ FAULTS = (
         "commit-after-abort",
         "an attempt that somebody has aborted can't give the verdict",
         "a coordinator that was paused acknowledges what is not applied",
-        lambda: [patch("kvstore.cluster.protocol.intents.decision_of", _forget_aborts)],
+        lambda: [patch("kvstore.cluster.model.intents.decision_of", _forget_aborts)],
         coordinators.QUIET,
         partial(coordinators.block_nobody, fate="paused", steps=range(3, 4)),
     ),

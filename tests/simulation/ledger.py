@@ -8,8 +8,8 @@ from dataclasses import dataclass, field
 from graphlib import CycleError, TopologicalSorter
 from itertools import pairwise
 
+from kvstore.cluster.model.intents import Applied
 from kvstore.cluster.model.operations import Add, Append, Edit, Failed, Get
-from kvstore.cluster.protocol.intents import Applied
 from tests.simulation.journal import Operation, Violation, is_write
 
 ACCOUNTS = (b"account0", b"account1", b"account2")

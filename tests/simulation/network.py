@@ -31,11 +31,11 @@ from kvstore.cluster.link.handshake import Identity
 from kvstore.cluster.membership.failure_detector import HEARTBEAT_INTERVAL_S, FailureDetector
 from kvstore.cluster.membership.topology import Member, Topology, encode_topology
 from kvstore.cluster.node import ClusterNode
+from kvstore.cluster.protocol.heartbeat_messages import Heartbeat
 from kvstore.cluster.protocol.messages import (
     Accept,
     AcceptMany,
     DigestRead,
-    Heartbeat,
     OnTopology,
     PeerReply,
     Prepare,

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from kvstore.api.snapshot_pages import Settling
-from kvstore.cluster.protocol.intents import intent_of
-from kvstore.cluster.protocol.snapshot_entries import Entry
+from kvstore.cluster.model.intents import intent_of
+from kvstore.cluster.model.snapshot_entries import Entry
 from kvstore.cluster.snapshots.preimages import Cut
 from tests.simulation.journal import Violation
 from tests.simulation.options import Options

@@ -8,8 +8,8 @@ from functools import partial
 
 import pytest
 
+from kvstore.cluster.model import intents
 from kvstore.cluster.model.operations import Add, Edit
-from kvstore.cluster.protocol import intents
 from kvstore.cluster.transactions import service
 from kvstore.cluster.transactions.outcomes import Ended, TransactionRequest
 from tests.simulation.coordinators import END_S, FATES, QUIET, STEPS, block_nobody, fail

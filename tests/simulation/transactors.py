@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from kvstore.api.snapshot_pages import Settling
 from kvstore.cluster.model.consistency import Level, majority
+from kvstore.cluster.model.intents import Applied
 from kvstore.cluster.model.operations import Add, Append, Edit, Edited, Failed, Get, Set
 from kvstore.cluster.model.requests import (
     ALWAYS,
@@ -22,9 +23,8 @@ from kvstore.cluster.model.requests import (
     Unknown,
     Written,
 )
+from kvstore.cluster.model.snapshot_entries import Entry
 from kvstore.cluster.node import ClusterNode
-from kvstore.cluster.protocol.intents import Applied
-from kvstore.cluster.protocol.snapshot_entries import Entry
 from kvstore.cluster.snapshots.errors import Refusal
 from kvstore.cluster.snapshots.service import ANSWER_S, Snapshot
 from kvstore.cluster.transactions.outcomes import Ended, NameReused, NotYetSupported, Once, TransactionRequest

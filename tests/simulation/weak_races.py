@@ -11,9 +11,9 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from kvstore.cluster.model.consistency import Level, majority
+from kvstore.cluster.model.intents import intent_of
 from kvstore.cluster.model.operations import Append, Edit, Set, Touch
 from kvstore.cluster.model.requests import Condition, ConditionKind, WriteRequest, Written
-from kvstore.cluster.protocol.intents import intent_of
 from kvstore.cluster.transactions.outcomes import TransactionRequest
 from tests.simulation.clients import Client
 from tests.simulation.journal import Operation, Violation

@@ -29,7 +29,7 @@ from msgspec import structs
 
 from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.membership.topology import Topology, form
-from kvstore.cluster.protocol.intents import DECISION_TYPE, Applied, decision_of, intent_of
+from kvstore.cluster.model.intents import DECISION_TYPE, Applied, decision_of, intent_of
 from kvstore.cluster.protocol.messages import Accept, AcceptMany, Request, UnderEpoch
 from kvstore.cluster.transactions import priority_lock
 from kvstore.storage.ballot import NONE

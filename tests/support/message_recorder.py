@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from kvstore.cluster.protocol.messages import Accept, AcceptMany, Heartbeat, Request
+from kvstore.cluster.protocol.heartbeat_messages import Heartbeat
+from kvstore.cluster.protocol.messages import Accept, AcceptMany, Request
 from tests.support.in_process_cluster import Cluster, Rule
 
 Said = list[tuple[int, Request]]

@@ -18,7 +18,7 @@ from kvstore.cli.common.global_options import CliOptions
 from kvstore.cluster.link.discovery import who_listens
 from kvstore.cluster.link.handshake import PROTOCOL_VERSION, Identity
 from kvstore.cluster.membership.topology import Member, Topology
-from kvstore.cluster.protocol.messages import MOVING_PROTOCOL
+from kvstore.cluster.protocol.versions import MOVING_PROTOCOL
 from kvstore.cluster.runtime.workers import work_on_all
 from kvstore.errors import KvstoreError
 

@@ -11,7 +11,7 @@ from rich.text import Text
 from kvstore.api.stats_report import MemberStats, Report, State
 from kvstore.cli.common.output import visible
 from kvstore.cli.common.table import Row, table_lines, width_of
-from kvstore.cluster.protocol.stats_messages import Times, Traffic
+from kvstore.cluster.model.stats import Times, Traffic
 
 BAR_CELLS = 12
 COLUMNS_MIN = 4

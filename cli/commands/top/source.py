@@ -9,7 +9,7 @@ import msgspec
 from kvstore.api.paths import CLUSTER, STATS
 from kvstore.api.stats_report import Report
 from kvstore.cli.commands.status import ANSWER_TIMEOUT_S, Sighting, is_member, nobody_among
-from kvstore.cluster.protocol.messages import INSPECTING_PROTOCOL
+from kvstore.cluster.protocol.versions import INSPECTING_PROTOCOL
 from kvstore.errors import KvstoreError, NotAllowed
 
 if TYPE_CHECKING:

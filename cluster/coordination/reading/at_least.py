@@ -18,8 +18,8 @@ from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.link.transport import ask
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import Found, ReadOutcome, ReadRequest, Unavailable, VersionMissing
+from kvstore.cluster.model.snapshot_entries import RESTORE_KEY, Mark
 from kvstore.cluster.protocol.messages import Held, Prepare, Read, Refused
-from kvstore.cluster.protocol.snapshot_entries import RESTORE_KEY, Mark
 from kvstore.storage.ballot import NONE, unix_ms_of, version_text
 
 ASK_S = 0.25

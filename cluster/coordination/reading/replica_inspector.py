@@ -13,7 +13,7 @@ from kvstore.cluster.coordination.driver import ProtocolContext
 from kvstore.cluster.coordination.reading.listing import BEHIND_INTERNAL, keys_of
 from kvstore.cluster.link.transport import broadcast
 from kvstore.cluster.membership.topology import Topology
-from kvstore.cluster.protocol.intents import visible
+from kvstore.cluster.model.intents import visible
 from kvstore.cluster.protocol.messages import Held, PeerResult, Read, Scan, Scanned, Unhealthy
 from kvstore.storage.engine import ScanEntry
 from kvstore.storage.keyspace import partition_of

@@ -23,9 +23,9 @@ from msgspec.structs import replace
 from kvstore.cluster.coordination.driver import HasDeadline, ProtocolContext
 from kvstore.cluster.coordination.writing.batch import Batch, Write, by_itself, tell
 from kvstore.cluster.model.changes import Compute, Put
+from kvstore.cluster.model.intents import WriteIntent
 from kvstore.cluster.model.operations import Edit
 from kvstore.cluster.model.requests import ConditionKind, Conflict, Overloaded, Written
-from kvstore.cluster.protocol.intents import WriteIntent
 from kvstore.cluster.protocol.messages import Change, Outcome
 from kvstore.cluster.protocol.retries import request_of
 from kvstore.storage.ballot import NONE

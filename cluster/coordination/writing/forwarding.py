@@ -23,10 +23,10 @@ from kvstore.cluster.coordination.writing.primary import Primary
 from kvstore.cluster.membership.health import NodeHealth
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.changes import Merge, Put
+from kvstore.cluster.model.intents import keeps_others_waiting
 from kvstore.cluster.model.operations import Edit, Edited
 from kvstore.cluster.model.requests import Overloaded, Unavailable, Unknown, Written
 from kvstore.cluster.protocol.disk_full import change_needs_room
-from kvstore.cluster.protocol.intents import keeps_others_waiting
 from kvstore.cluster.protocol.messages import (
     Change,
     Forward,

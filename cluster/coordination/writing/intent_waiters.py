@@ -15,8 +15,8 @@ from kvstore.cluster.coordination.driver import HasDeadline, ProtocolContext
 from kvstore.cluster.coordination.writing.batch import Write, tell
 from kvstore.cluster.coordination.writing.key_queue import QUEUE_MAX, RETRY_AFTER_S
 from kvstore.cluster.model.changes import Settle
+from kvstore.cluster.model.intents import BUSY, Attempt, ResolveIntent, WriteIntent, intent_of
 from kvstore.cluster.model.requests import Overloaded
-from kvstore.cluster.protocol.intents import BUSY, Attempt, ResolveIntent, WriteIntent, intent_of
 from kvstore.storage.record import Record
 
 PATIENCE_S = 0.25

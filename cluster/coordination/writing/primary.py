@@ -48,11 +48,11 @@ from kvstore.cluster.model.changes import (
     is_plain_put,
     is_unconditional_put,
 )
+from kvstore.cluster.model.intents import ResolveIntent, WriteIntent, keeps_others_waiting
 from kvstore.cluster.model.operations import Edit, Edited
 from kvstore.cluster.model.requests import Conflict, Overloaded, Unavailable, Unknown, Written
 from kvstore.cluster.protocol import retries
 from kvstore.cluster.protocol.extra_replication import Spread
-from kvstore.cluster.protocol.intents import ResolveIntent, WriteIntent, keeps_others_waiting
 from kvstore.cluster.protocol.messages import (
     Accept,
     Change,

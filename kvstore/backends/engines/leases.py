@@ -11,7 +11,7 @@ from functools import partial
 from kvstore.api.limits import TTL_S_MIN
 from kvstore.backends.engines.calls import Call, each
 from kvstore.backends.engines.server_clock import wall_ms
-from kvstore.cluster.protocol.intents import VERDICT_KEPT_MS
+from kvstore.cluster.model.intents import VERDICT_KEPT_MS
 from kvstore.errors import Unsupported
 
 SHARED_S = 10.0

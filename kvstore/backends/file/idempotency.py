@@ -19,8 +19,8 @@ from kvstore.api.idempotency.fingerprints import Fingerprints
 from kvstore.backends import local_ops
 from kvstore.backends.file.entries import SWEEP_MAX, Step
 from kvstore.cluster.model.consistency import Level
-from kvstore.cluster.protocol.disk_full import REGISTER
-from kvstore.cluster.protocol.intents import VERDICT_KEPT_MS
+from kvstore.cluster.model.intents import VERDICT_KEPT_MS
+from kvstore.cluster.model.keys import REGISTER
 from kvstore.errors import KvstoreError
 from kvstore.storage.shared_file.rows import Cell
 from kvstore.storage.shared_file.transaction import Reading, Writing

@@ -28,13 +28,13 @@ from kvstore.backends.file.register import FileRegister, LeaseTimes, LockRegiste
 from kvstore.backends.file.transaction_runner import Attempts
 from kvstore.backends.store import TIMEOUT_S, CallOptions, Part, Results
 from kvstore.backends.version_filter import Wanted, note_in_session
+from kvstore.cluster.model.keys import KEY_BYTES_MAX
 from kvstore.cluster.model.locks import state as lock_state
 from kvstore.cluster.model.locks.lock import Lock
 from kvstore.cluster.model.locks.register import MayBeChanged, RegisterError
 from kvstore.cluster.model.locks.state import LockState, Wish, lock_key, name_of_lock, token_digest
 from kvstore.cluster.model.locks.vote import Vote, vote_key
 from kvstore.cluster.model.requests import WriteRequest
-from kvstore.cluster.protocol.messages import KEY_BYTES_MAX
 from kvstore.cluster.runtime.clock import Clock, SystemClock
 from kvstore.errors import KvstoreError, LockHeld, OutcomeUnknown, Unavailable
 from kvstore.storage.engine import StorageError

@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from enum import StrEnum
 from typing import NamedTuple
 
-from kvstore.cluster.protocol.messages import KEY_BYTES_MAX
+from kvstore.cluster.model.keys import KEY_BYTES_MAX
 
 
 class Right(StrEnum):

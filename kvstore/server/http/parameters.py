@@ -16,7 +16,7 @@ from kvstore.api import validation
 from kvstore.api.limits import LIST_LIMIT_MAX
 from kvstore.api.validation import bad
 from kvstore.cluster.model.consistency import Level
-from kvstore.cluster.protocol.messages import KEY_BYTES_MAX
+from kvstore.cluster.model.keys import KEY_BYTES_MAX
 from kvstore.errors import BadRequest
 from kvstore.storage.ballot import parse_version
 

@@ -17,7 +17,7 @@ from aiohttp.http_parser import HttpRequestParser, HttpRequestParserPy
 from kvstore.cluster.link.handshake import ask_elsewhere
 from kvstore.cluster.link.tls_batching import Gathering
 from kvstore.cluster.locks.service import ClusterLocks
-from kvstore.cluster.protocol.disk_full import TOKENS_KEY
+from kvstore.cluster.model.keys import TOKENS_KEY
 from kvstore.cluster.runtime.tasks import Tasks
 from kvstore.server.auth.audit import AuditLog
 from kvstore.server.auth.keyring import Keyring

@@ -21,7 +21,7 @@ from kvstore.cluster.link.span_recorder import FORWARD, Keys
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.locks.state import lock_key
 from kvstore.cluster.model.locks.vote import vote_key
-from kvstore.cluster.protocol.snapshot_entries import RESTORE_KEY
+from kvstore.cluster.model.snapshot_entries import RESTORE_KEY
 from kvstore.cluster.protocol.trace_messages import Cause, Span
 from kvstore.cluster.tracing.attribution import moved, node_to_blame, shares_of
 from kvstore.cluster.tracing.tracer import Tracer

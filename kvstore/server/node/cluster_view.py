@@ -8,7 +8,7 @@ from kvstore.cluster.link.transport import PeerTransport
 from kvstore.cluster.membership.health import WORDS, HealthFlag
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.node import ClusterNode
-from kvstore.cluster.protocol.messages import REQUEST_LOG_PROTOCOL
+from kvstore.cluster.protocol.versions import REQUEST_LOG_PROTOCOL
 from kvstore.cluster.snapshots.restore_status import UNFINISHED
 from kvstore.server.config.node_config import NodeConfig
 from kvstore.server.http.backend import MemberState, MemberView

@@ -10,7 +10,7 @@ from kvstore.cluster.link.handshake import PROTOCOL_VERSION, Identity
 from kvstore.cluster.link.tls import Tls
 from kvstore.cluster.membership.membership import FORMING, Membership
 from kvstore.cluster.membership.topology import Member, Topology, form
-from kvstore.cluster.protocol.messages import MOVING_PROTOCOL
+from kvstore.cluster.protocol.versions import MOVING_PROTOCOL
 from kvstore.cluster.rebalancing.epoch_metadata import NODE_ID, facts_of, facts_of_admission
 from kvstore.cluster.runtime.tasks import Tasks, settle
 from kvstore.server.config.node_config import NodeConfig

@@ -37,11 +37,13 @@ from kvstore.cluster.model.requests import (
     WriteRequest,
 )
 from kvstore.cluster.node import ClusterNode, version_of
-from kvstore.cluster.protocol.messages import Heartbeat, Request, Respond, Unhealthy
+from kvstore.cluster.protocol.heartbeat_messages import Heartbeat
+from kvstore.cluster.protocol.messages import Request, Respond, Unhealthy
 from kvstore.cluster.protocol.repair_messages import PartitionRepaired
 from kvstore.cluster.recovery.quarantine import condemn
 from kvstore.cluster.recovery.startup_check import RECOVERY
-from kvstore.cluster.runtime.clock import TEST_CLOCK, BentClock, Clock, SystemClock
+from kvstore.cluster.runtime.clock import Clock, SystemClock
+from kvstore.cluster.runtime.skewed_clock import TEST_CLOCK, BentClock
 from kvstore.cluster.runtime.tasks import Tasks, settle, until
 from kvstore.cluster.snapshots.errors import TooFew
 from kvstore.cluster.snapshots.restore import Restoring

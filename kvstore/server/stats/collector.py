@@ -8,8 +8,10 @@ from kvstore.api.stats_report import MemberStats, Report, State
 from kvstore.cluster.coordination.driver import ProtocolContext
 from kvstore.cluster.link.transport import broadcast
 from kvstore.cluster.membership.topology import Member
-from kvstore.cluster.protocol.messages import INSPECTING_PROTOCOL, NoReply, PeerResult
-from kvstore.cluster.protocol.stats_messages import AskStats, Figures, Stats
+from kvstore.cluster.model.stats import Figures
+from kvstore.cluster.protocol.messages import NoReply, PeerResult
+from kvstore.cluster.protocol.stats_messages import AskStats, Stats
+from kvstore.cluster.protocol.versions import INSPECTING_PROTOCOL
 from kvstore.server.stats.slow_node import judge
 
 ANSWER_S = 1.5

@@ -11,8 +11,8 @@ from itertools import cycle
 from typing import NamedTuple
 
 from kvstore.cluster.membership.topology import Topology
+from kvstore.cluster.model.stats import Figures, Times
 from kvstore.cluster.node import ClusterNode
-from kvstore.cluster.protocol.stats_messages import Figures, Times
 from kvstore.server.metrics import Metrics, Series, SeriesKey
 from kvstore.server.stats.windows import NOW_S, WINDOW_S, Samples, in_ms, traffic
 from kvstore.storage.engine import StorageError

@@ -10,7 +10,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from statistics import median_low
 
 from kvstore.api.stats_report import Cause, MemberStats, Slow
-from kvstore.cluster.protocol.stats_messages import Figures, Times
+from kvstore.cluster.model.stats import Figures, Times
 from kvstore.server.stats.windows import NOW_S
 
 FACTOR = 3

@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 from http import HTTPStatus
 from statistics import median_low
 
-from kvstore.cluster.protocol.stats_messages import Times, Traffic
+from kvstore.cluster.model.stats import Times, Traffic
 from kvstore.server.metrics import Series, SeriesKey
 
 WINDOW_S = 10

@@ -14,7 +14,7 @@ from itertools import groupby
 from operator import attrgetter
 from pathlib import Path
 
-from kvstore.cluster.protocol.snapshot_entries import Entry
+from kvstore.cluster.model.snapshot_entries import Entry
 from kvstore.tools.backup.file import PARTIAL, SUFFIX, Backup, BackupError
 
 LENGTH_MAX = 100

@@ -21,7 +21,7 @@ from msgspec import DecodeError, Struct, msgpack
 
 from kvstore.api.platforms import IS_POSIX
 from kvstore.cluster.model.locks import state
-from kvstore.cluster.protocol.snapshot_entries import RESTORE_KEY, Entry, Mark
+from kvstore.cluster.model.snapshot_entries import RESTORE_KEY, Entry, Mark
 from kvstore.storage.fsync import sync_path
 from kvstore.tools.backup import file_locks
 

@@ -14,7 +14,7 @@ from kvstore.api.snapshot_pages import Page, Settling
 from kvstore.backends.cluster.nodes import Nodes, Request
 from kvstore.backends.cluster.older_nodes import ask_past_older
 from kvstore.backends.cluster.responses import read
-from kvstore.cluster.protocol.snapshot_entries import Entry
+from kvstore.cluster.model.snapshot_entries import Entry
 from kvstore.cluster.runtime.workers import work_on_all
 from kvstore.cluster.snapshots.restore import ENTRIES_MAX, Part
 from kvstore.cluster.snapshots.service import Snapshot

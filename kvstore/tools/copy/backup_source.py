@@ -10,7 +10,7 @@ from pathlib import Path
 from time import monotonic
 
 from kvstore.api import validation
-from kvstore.cluster.protocol.snapshot_entries import Entry
+from kvstore.cluster.model.snapshot_entries import Entry
 from kvstore.cluster.runtime.clock import SystemClock
 from kvstore.errors import BadRequest
 from kvstore.storage.ballot import ballot_of

@@ -10,7 +10,7 @@ from msgspec import json, msgpack
 from kvstore.api.idempotency.fingerprints import Fingerprints
 from kvstore.backends.engines.idempotency import _Kept
 from kvstore.backends.file import idempotency
-from kvstore.cluster.protocol.disk_full import REGISTER
+from kvstore.cluster.model.keys import REGISTER
 from kvstore.server.http.idempotency.batches import _Note
 from kvstore.storage.engine import Batch
 from kvstore.storage.shared_file.file import SharedFile

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.cluster.link.frames import Replies, Requests, decode_replies, decode_requests
-from kvstore.cluster.protocol.snapshot_entries import RESTORE_KEY, Entry, Mark
+from kvstore.cluster.model.snapshot_entries import RESTORE_KEY, Entry, Mark
 from kvstore.cluster.protocol.snapshot_messages import CutPage, DropCut, Noted, Pause, ReadCut, Resume
 from kvstore.storage.record import Record
 from kvstore.tools.backup.file import Backup, Damaged, Head, Tail

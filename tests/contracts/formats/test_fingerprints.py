@@ -11,10 +11,10 @@ from msgspec import msgpack
 from kvstore import Delete, Fence, Get, Put
 from kvstore.api.idempotency import fingerprints
 from kvstore.api.idempotency.legacy import HttpRequest
+from kvstore.cluster.model.intents import Applied, TxnOutcome
 from kvstore.cluster.model.operations import Add, Append, Edit, Set, Touch
 from kvstore.cluster.model.requests import Condition, ConditionKind
 from kvstore.cluster.model.requests import Fence as KeyFence
-from kvstore.cluster.protocol.intents import Applied, TxnOutcome
 from tests.contracts.formats.keyed_requests import STORES
 
 RELEASED = json.loads(Path(__file__).with_name("fingerprints.json").read_text())

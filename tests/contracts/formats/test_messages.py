@@ -8,17 +8,8 @@ from kvstore.cluster.link.frames import Replies, Requests, decode_replies, decod
 from kvstore.cluster.link.handshake import Proof, Rejected, decode_greeting
 from kvstore.cluster.model.changes import SETTLE
 from kvstore.cluster.protocol import rebalancing_messages as moving
-from kvstore.cluster.protocol.messages import (
-    Alive,
-    Forward,
-    Heartbeat,
-    OnTopology,
-    Prepare,
-    PrepareMany,
-    PromisedMany,
-    Read,
-    UnderEpoch,
-)
+from kvstore.cluster.protocol.heartbeat_messages import Alive, Heartbeat
+from kvstore.cluster.protocol.messages import Forward, OnTopology, Prepare, PrepareMany, PromisedMany, Read, UnderEpoch
 from kvstore.storage.engine import Row
 
 REQUESTS = [

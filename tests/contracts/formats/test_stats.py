@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from kvstore.cluster.link.frames import Replies, Requests, decode_replies, decode_requests
-from kvstore.cluster.protocol.stats_messages import AskStats, Figures, Stats, Times, Traffic
+from kvstore.cluster.model.stats import Figures, Times, Traffic
+from kvstore.cluster.protocol.stats_messages import AskStats, Stats
 
 TOTAL = Traffic("all", "", count=1, per_s=2, errors=3, p50_ms=4, p99_ms=None)
 FIGURES = Figures(10, TOTAL, [], {"n2": Times(1, 2, 3)}, None, None, stalled=0.5, cpu=1, disk_free_bytes=9, unfit=["u"])

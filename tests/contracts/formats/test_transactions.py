@@ -10,9 +10,8 @@ from kvstore.api.sessions import Versions
 from kvstore.backends.file.store import FileStore
 from kvstore.client.sync_client import Client
 from kvstore.cluster.link.frames import Replies, Requests, decode_replies, decode_requests
-from kvstore.cluster.model import operations
+from kvstore.cluster.model import intents, operations
 from kvstore.cluster.model.requests import Fence
-from kvstore.cluster.protocol import intents
 from kvstore.cluster.protocol import watch_messages as watch
 from kvstore.cluster.protocol.messages import AskRunning, Forward, Forwarded, Running
 from kvstore.cluster.runtime.clock import SystemClock

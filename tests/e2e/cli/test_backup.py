@@ -16,7 +16,7 @@ from kvstore import Incr, Put
 from kvstore.api.paths import RESTORE
 from kvstore.backends.cluster.nodes import Nodes, Request
 from kvstore.cluster.model.locks.state import RECENT_MAX
-from kvstore.cluster.protocol.snapshot_entries import Entry
+from kvstore.cluster.model.snapshot_entries import Entry
 from kvstore.storage.ballot import ballot_of, unix_ms_of, version_text
 from kvstore.tools.backup.chain import chain_of, entries_of
 from kvstore.tools.backup.file import Backup, Head, Writer

@@ -8,7 +8,7 @@ from base64 import b64encode
 from contextlib import closing
 from pathlib import Path
 
-from kvstore.cluster.protocol.snapshot_entries import Entry
+from kvstore.cluster.model.snapshot_entries import Entry
 from kvstore.tools.backup.file import Head, Writer
 from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import ClusterHarness, wait_until

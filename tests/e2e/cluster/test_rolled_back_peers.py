@@ -12,8 +12,8 @@ from kvstore.cluster.coordination.writing.batch import batch_of_one
 from kvstore.cluster.coordination.writing.forwarding import Forwarding
 from kvstore.cluster.membership.health import NodeHealth, PeerHealth
 from kvstore.cluster.model.changes import Put
-from kvstore.cluster.protocol.messages import PRECEDENCE_PROTOCOL, REQUEST_LOG_PROTOCOL
 from kvstore.cluster.protocol.retries import votes_of_log_keepers
+from kvstore.cluster.protocol.versions import PRECEDENCE_PROTOCOL, REQUEST_LOG_PROTOCOL
 from kvstore.cluster.runtime.ballot_clock import BallotClock
 from kvstore.cluster.runtime.clock import SystemClock
 from kvstore.storage.request_log import RequestId

@@ -27,7 +27,7 @@ from kvstore.cluster.link.handshake import (
     encode_greeting,
     prove,
 )
-from kvstore.cluster.protocol.messages import MOVING_PROTOCOL
+from kvstore.cluster.protocol.versions import MOVING_PROTOCOL
 from tests.support.cluster_harness import ClusterHarness, wait_until
 from tests.support.http_client import Client
 

@@ -12,17 +12,8 @@ from kvstore.cluster.coordination.reading import digest_reads
 from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import FencedReadOutcome, Found, ReadOutcome, ReadRequest, TimedOut, Written
-from kvstore.cluster.protocol.messages import (
-    UNSEEN,
-    Accept,
-    AcceptMany,
-    DigestRead,
-    Digests,
-    Heartbeat,
-    PeerReply,
-    Read,
-    Request,
-)
+from kvstore.cluster.protocol.heartbeat_messages import Heartbeat
+from kvstore.cluster.protocol.messages import UNSEEN, Accept, AcceptMany, DigestRead, Digests, PeerReply, Read, Request
 from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record
 from tests.support.in_process_cluster import MANY_KEYS, TURN_S, Cluster, Fate, Rule, form_cluster, until

@@ -32,12 +32,12 @@ from kvstore.cluster.link.frames import (
 from kvstore.cluster.link.handshake import PROTOCOL_VERSION, Identity, Ready, encode_greeting
 from kvstore.cluster.membership.topology import Member, Topology, form
 from kvstore.cluster.model.changes import Merge, Put
+from kvstore.cluster.protocol.heartbeat_messages import Heartbeat
 from kvstore.cluster.protocol.messages import (
     Accept,
     Accepted,
     Forward,
     Forwarded,
-    Heartbeat,
     Held,
     NoReply,
     PeerReply,

@@ -11,18 +11,8 @@ import pytest
 from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import Found, Listed, Written
-from kvstore.cluster.protocol.messages import (
-    Accept,
-    Accepted,
-    Heartbeat,
-    Held,
-    Prepare,
-    Promised,
-    Read,
-    Refused,
-    Scan,
-    Unhealthy,
-)
+from kvstore.cluster.protocol.heartbeat_messages import Heartbeat
+from kvstore.cluster.protocol.messages import Accept, Accepted, Held, Prepare, Promised, Read, Refused, Scan, Unhealthy
 from kvstore.cluster.protocol.repair_messages import Inventory, PromiseRaised, RaisePromise
 from kvstore.cluster.recovery import partition_recovery as recovering
 from kvstore.cluster.recovery.partition_recovery import Recovery

@@ -12,7 +12,8 @@ from kvstore.cluster.membership.peer_history import GROWTH_WRITTEN, PEERS, PeerM
 from kvstore.cluster.model.changes import SETTLE
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import Found, Written
-from kvstore.cluster.protocol.messages import Accept, Alive, Forward, Heartbeat, Prepare, Read, Remembered, Unhealthy
+from kvstore.cluster.protocol.heartbeat_messages import Alive, Heartbeat, Remembered
+from kvstore.cluster.protocol.messages import Accept, Forward, Prepare, Read, Unhealthy
 from kvstore.cluster.recovery.startup_check import UNVERIFIED_FROM, Recall, Standing, Verification
 from kvstore.cluster.recovery.state_loss import LOOK_S
 from kvstore.storage.ballot import NONE

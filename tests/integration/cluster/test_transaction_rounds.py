@@ -8,10 +8,11 @@ import pytest
 
 from kvstore.cluster.coordination.driver import SWEEP_S
 from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.model.intents import CommitOrAbort, ResolveIntent
 from kvstore.cluster.model.operations import Edit, Set
 from kvstore.cluster.model.requests import Found
-from kvstore.cluster.protocol.intents import CommitOrAbort, ResolveIntent
-from kvstore.cluster.protocol.messages import REQUEST_LOG_PROTOCOL, Accept, AcceptMany, DigestRead, PrepareMany, Read
+from kvstore.cluster.protocol.messages import Accept, AcceptMany, DigestRead, PrepareMany, Read
+from kvstore.cluster.protocol.versions import REQUEST_LOG_PROTOCOL
 from kvstore.cluster.transactions.outcomes import Ended, Once, TransactionRequest
 from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record, is_intent

@@ -19,17 +19,8 @@ from kvstore.cluster.model.locks.outcomes import LockGranted, LockReleased
 from kvstore.cluster.model.requests import Condition, ConditionKind, Found, NoDiskSpace, Unavailable, Unknown, Written
 from kvstore.cluster.monitors.disk import ENOUGH, INTERVAL_S, RESERVE_BYTES
 from kvstore.cluster.node import ClusterNode
-from kvstore.cluster.protocol.messages import (
-    Accept,
-    Accepted,
-    Forward,
-    Forwarded,
-    Heartbeat,
-    Held,
-    Prepare,
-    Read,
-    Unhealthy,
-)
+from kvstore.cluster.protocol.heartbeat_messages import Heartbeat
+from kvstore.cluster.protocol.messages import Accept, Accepted, Forward, Forwarded, Held, Prepare, Read, Unhealthy
 from kvstore.cluster.runtime.ballot_clock import AHEAD_MS_MAX
 from kvstore.storage.ballot import NONE, ballot_of
 from kvstore.storage.engine import DiskFull

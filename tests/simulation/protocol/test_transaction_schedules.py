@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
+from kvstore.cluster.model.intents import Attempt, CommitOrAbort, ResolveIntent, TxnRecord
 from kvstore.cluster.model.requests import ALWAYS
-from kvstore.cluster.protocol.intents import Attempt, CommitOrAbort, ResolveIntent, TxnRecord
 from kvstore.cluster.transactions import transaction, write_batcher
 from kvstore.cluster.transactions.transaction import Propose, Transaction
 from tests.simulation.protocol.transactions import World

@@ -16,9 +16,9 @@ from types import coroutine
 from typing import Any
 
 from kvstore.cluster.model.changes import SETTLE
+from kvstore.cluster.model.intents import AllowExpiry, Attempt, TransactionStep, intent_of
 from kvstore.cluster.model.operations import Append, Edit, Get
 from kvstore.cluster.model.requests import Unknown
-from kvstore.cluster.protocol.intents import AllowExpiry, Attempt, TransactionStep, intent_of
 from kvstore.cluster.protocol.messages import Settled
 from kvstore.cluster.transactions import transaction
 from kvstore.cluster.transactions.outcomes import Ended, Once, TransactionRequest

@@ -28,6 +28,7 @@ from kvstore.api.paths import value_members
 from kvstore.api.size_limits import check_sent
 from kvstore.api.validation import bad
 from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.model.keys import KEY_BYTES_MAX
 from kvstore.cluster.model.requests import (
     ALWAYS,
     Condition,
@@ -39,7 +40,6 @@ from kvstore.cluster.model.requests import (
     WriteRequest,
     Written,
 )
-from kvstore.cluster.protocol.messages import KEY_BYTES_MAX
 from kvstore.errors import KvstoreError, Outcome
 from kvstore.server.auth.keyring import Caller
 from kvstore.server.auth.rights import Right

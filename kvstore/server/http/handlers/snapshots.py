@@ -11,11 +11,10 @@ from msgspec import Meta, MsgspecError, Struct
 from kvstore.api import validation
 from kvstore.api.limits import BATCH_BYTES_MAX
 from kvstore.api.snapshot_pages import Page
+from kvstore.cluster.model.intents import DECISIONS, decision_of
+from kvstore.cluster.model.keys import KEY_BYTES_MAX, REGISTER, TOKENS_KEY
 from kvstore.cluster.model.locks.register import NotChanged, RegisterError
-from kvstore.cluster.protocol.disk_full import REGISTER, TOKENS_KEY
-from kvstore.cluster.protocol.intents import DECISIONS, decision_of
-from kvstore.cluster.protocol.messages import KEY_BYTES_MAX
-from kvstore.cluster.protocol.snapshot_entries import RESTORE_KEY, Entry, Mark
+from kvstore.cluster.model.snapshot_entries import RESTORE_KEY, Entry, Mark
 from kvstore.cluster.snapshots.errors import Refusal, TooFew
 from kvstore.cluster.snapshots.restore import LOCKS, STEP_S, VOTES, Part
 from kvstore.cluster.snapshots.service import Gone

@@ -12,8 +12,8 @@ from msgspec import Meta, Struct
 from kvstore.api.error_mapping import rfc3339
 from kvstore.api.limits import TTL_S_MAX
 from kvstore.api.validation import bad
+from kvstore.cluster.model.keys import TOKENS_KEY
 from kvstore.cluster.model.locks.register import Register, RegisterError
-from kvstore.cluster.protocol.disk_full import TOKENS_KEY
 from kvstore.server.auth import tokens
 from kvstore.server.auth.keyring import Caller
 from kvstore.server.auth.rights import Grant, Right

@@ -7,8 +7,8 @@ from functools import partial
 
 from kvstore.api.idempotency import legacy
 from kvstore.api.idempotency.fingerprints import Fingerprints, Match, cannot_compare, of_edits
+from kvstore.cluster.model.intents import Applied, decision_of
 from kvstore.cluster.model.operations import Edit
-from kvstore.cluster.protocol.intents import Applied, decision_of
 from kvstore.cluster.transactions.outcomes import Ended, NameReused
 from kvstore.server.http.conditions import Preconditions
 from kvstore.server.http.dispatch import RequestContext

@@ -25,8 +25,8 @@ from kvstore.api.paths import BATCH, GETSET, LISTING, RANDOM_KEY
 from kvstore.api.validation import bad
 from kvstore.cluster.model import requests
 from kvstore.cluster.model.consistency import Level
-from kvstore.cluster.protocol.disk_full import REGISTER
-from kvstore.cluster.protocol.intents import DECISION_TYPE, VERDICT_KEPT_MS
+from kvstore.cluster.model.intents import DECISION_TYPE, VERDICT_KEPT_MS
+from kvstore.cluster.model.keys import REGISTER
 from kvstore.cluster.transactions.outcomes import Once
 from kvstore.errors import KvstoreError
 from kvstore.server.http.access import secret_in

@@ -27,7 +27,8 @@ import msgspec
 from kvstore.api.addresses import Address
 from kvstore.cluster.link.frames import FRAME_BYTES_MAX, LENGTH_BYTES, decode_requests, encode
 from kvstore.cluster.link.handshake import Hello, decode_greeting
-from kvstore.cluster.protocol.messages import Accept, Heartbeat, Prepare, Read
+from kvstore.cluster.protocol.heartbeat_messages import Heartbeat
+from kvstore.cluster.protocol.messages import Accept, Prepare, Read
 
 HANDSHAKE_FRAMES = 2
 """In each direction: Hello and Proof, Welcome and Ready. They are neither doubled nor moved."""

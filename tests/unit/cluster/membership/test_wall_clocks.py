@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.cluster.membership.wall_clocks import SAMPLES_MAX, Verdict, WallClocks
-from kvstore.cluster.runtime.clock import LOOK_AGAIN_S, BentClock
+from kvstore.cluster.runtime.skewed_clock import LOOK_AGAIN_S, BentClock
 from tests.unit.cluster.runtime.test_ballot_clock import HandClock
 
 ALLOWED_MS = 5_000

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvstore.api.stats_report import MemberStats
-from kvstore.cluster.protocol.stats_messages import Figures, Times, Traffic
+from kvstore.cluster.model.stats import Figures, Times, Traffic
 from kvstore.server.stats.slow_node import judge
 
 

@@ -17,6 +17,7 @@ from kvstore.api.stats_report import Report
 from kvstore.cluster.coordination.reading.replica_inspector import Compared, ComparedPage
 from kvstore.cluster.membership.topology import Member, Topology
 from kvstore.cluster.model.changes import Put, Settle
+from kvstore.cluster.model.intents import Applied
 from kvstore.cluster.model.operations import Failed, run
 from kvstore.cluster.model.requests import (
     BadFence,
@@ -32,7 +33,6 @@ from kvstore.cluster.model.requests import (
     WriteRequest,
     Written,
 )
-from kvstore.cluster.protocol.intents import Applied
 from kvstore.cluster.protocol.repair_messages import PartitionRepaired
 from kvstore.cluster.rebalancing.outcomes import Plan
 from kvstore.cluster.runtime.clock import SystemClock

@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 
 from kvstore.api.limits import LIST_LIMIT_MAX
+from kvstore.cluster.model.keys import KEY_BYTES_MAX
 from kvstore.cluster.model.locks.state import NAME_BYTES_MAX, OWNER_BYTES_MAX, PERMITS_MAX
-from kvstore.cluster.protocol.messages import KEY_BYTES_MAX
 from kvstore.server.http.handlers.reference import Node as Document
 from kvstore.server.http.handlers.reference import describe
 from kvstore.server.http.parameters import LIST_LIMIT

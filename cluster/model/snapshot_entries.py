@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from msgspec import Struct, msgpack
 
-from kvstore.cluster.protocol.disk_full import REGISTER
-from kvstore.cluster.protocol.messages import Key
+from kvstore.cluster.model.keys import REGISTER, Key
 from kvstore.storage.ballot import Ballot
 from kvstore.storage.record import Number, Record
 

@@ -1,0 +1,45 @@
+"""The statistics of one node."""
+
+from __future__ import annotations
+
+import msgspec
+
+
+class Times(msgspec.Struct, frozen=True):
+    """How long something has taken."""
+
+    p50_ms: float
+    p99_ms: float
+    now_ms: float
+    """The median of the last few seconds alone."""
+
+
+class Traffic(msgspec.Struct, frozen=True):
+    """The requests of one operation and level that a node has answered."""
+
+    operation: str
+    level: str
+    count: int
+    per_s: float
+    errors: int
+    """Those with a status of 500 or more."""
+    p50_ms: float | None
+    p99_ms: float | None
+
+
+class Figures(msgspec.Struct, frozen=True):
+    """One member's. Times are None where nothing was timed."""
+
+    window_s: float
+    total: Traffic
+    requests: list[Traffic]
+    round_trips: dict[str, Times]
+    """Of heartbeats, by the peer's name."""
+    commit: Times | None
+    loop_lag: Times | None
+    stalled: float
+    """The share of the last few seconds in which the process was due to run, and did not."""
+    cpu: float
+    """Cores used."""
+    disk_free_bytes: int
+    unfit: list[str]
