@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
+from kvstore.api.connection_problems import combined_problem_fields
 from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.signals import run
 from kvstore.errors import NoNodeReachable, ReadTimedOut
@@ -43,7 +44,7 @@ def silence_as_unreachable() -> Iterator[None]:
         yield
     except ReadTimedOut as error:
         if "tried" in error.fields:
-            raise NoNodeReachable(error.detail) from error
+            raise NoNodeReachable(error.detail, **combined_problem_fields([error])) from error
         raise
 
 

@@ -6,10 +6,10 @@ happened (6), or lost against its condition (4).
 
 from __future__ import annotations
 
-import re
 from enum import IntEnum
 
 from kvstore import errors
+from kvstore.api.connection_problems import connection_problem
 
 GIVE_A_TOKEN = "give a valid token in KVSTORE_TOKEN, or its file with --token-file or KVSTORE_TOKEN_FILE"
 
@@ -76,8 +76,8 @@ def exit_code_of(error: errors.KvstoreError) -> ExitCode:
 
 
 def _is_unknown_path(error: errors.KvstoreError) -> bool:
-    """Nodes tell that from a missing key by their words alone."""
-    return error.code == "not-found" and error.detail.startswith("Nothing is served under this path")
+    """Return whether a node responded 404 because it does not serve the path, and not because a key is missing."""
+    return "is_unknown_path" in error.fields
 
 
 def advice_on(error: errors.KvstoreError) -> str:
@@ -86,7 +86,7 @@ def advice_on(error: errors.KvstoreError) -> str:
         return GIVE_A_TOKEN
     if _is_unknown_path(error):
         return "nothing was done: the node runs an older version than this command; upgrade all nodes"
-    if exit_code_of(error) is ExitCode.UNREACHABLE and not re.search("certificate|TLS|HTTPS", error.detail):
+    if exit_code_of(error) is ExitCode.UNREACHABLE and connection_problem(error) is None:
         return "name others with --endpoints, or start some on this machine: kvstore dev"
     return ""
 

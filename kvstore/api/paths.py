@@ -42,6 +42,13 @@ RANDOM_KEY = "kv-auto-"
 """What an idempotency key begins with that a client library has drawn. A node remembers such a key beside what it
 writes, and others apart: so it has to know one again when a caller repeats the request with it."""
 
+UNKNOWN_PATH_DETAIL = "Nothing is served under this path; see /openapi.json."
+"""The `detail` of the 404 response to a path that the node does not serve. This text is part of the protocol.
+
+An unknown path and a missing key both have the code `not-found`. Clients of every release tell them apart by this text,
+so it must stay byte for byte.
+"""
+
 
 def key_path(key: str | bytes) -> str:
     """The percent-encoded path of a key: `/` stays, everything else that is not plain is escaped."""

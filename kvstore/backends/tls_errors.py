@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import ssl
 
+from kvstore.api.connection_problems import CERTIFICATE
 from kvstore.backends.credentials import ways_to_give
+from kvstore.errors import NoNodeReachable
 
 _OF_THEIRS = {
     9: "its certificate is not valid yet: look at the clocks of both machines",
@@ -48,3 +50,8 @@ def handshake_fault(error: BaseException | None) -> str:
     """The same of any error of TLS that came before something was sent."""
     is_plain = getattr(error, "reason", "") in {"WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE"}
     return tls_fault(error) or (NO_TLS if is_plain else f"the TLS handshake failed ({error})")
+
+
+def certificate_error(reason: str) -> NoNodeReachable:
+    """Return the error for a TLS handshake that failed because of a certificate. A retry would fail in the same way."""
+    return NoNodeReachable(reason, is_lasting=True, connection_problem=CERTIFICATE)

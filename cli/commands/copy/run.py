@@ -11,6 +11,7 @@ from time import monotonic
 import click
 
 from kvstore.api.addresses import parse_endpoints
+from kvstore.api.connection_problems import CERTIFICATE, connection_problem
 from kvstore.backends.cluster.nodes import Nodes
 from kvstore.cli.commands.backup.save import save_snapshot
 from kvstore.cli.commands.copy.endpoints import THE_SAME, Place
@@ -164,4 +165,6 @@ def _own_credentials(error: KvstoreError, role: str) -> str:
     flag = f"--{role.lower()}"
     if isinstance(error, NotAllowed):
         return f"a cluster's token goes in KVSTORE_{role}_TOKEN or {flag}-token-file"
-    return f"for {role} alone: {flag}-ca, {flag}-cert, {flag}-key" if "certificate" in error.detail else ""
+    if connection_problem(error) == CERTIFICATE:
+        return f"for {role} alone: {flag}-ca, {flag}-cert, {flag}-key"
+    return ""

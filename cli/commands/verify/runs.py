@@ -14,6 +14,7 @@ from typing import Any
 from msgspec import structs
 
 from kvstore.api.addresses import kind_of, without_user
+from kvstore.api.connection_problems import combined_problem_fields
 from kvstore.api.paths import WHOAMI
 from kvstore.backends.cluster.nodes import LOOK_TIMEOUT_S, Nodes
 from kvstore.backends.cluster.requests import transaction_of
@@ -111,7 +112,7 @@ async def _survey_store(plan: Plan, members: Sequence[str]) -> Survey:
     silent = [f"{without_user(member)} does not answer: {error}" for member, error in troubles.items()]
     if not (serving := [member for member in members if member not in troubles]):
         refusals = (error for error in troubles.values() if isinstance(error, NotAllowed | BadRequest))
-        raise next(refusals, NoNodeReachable(" ".join(silent)))
+        raise next(refusals, NoNodeReachable(" ".join(silent), **combined_problem_fields(troubles.values())))
     for reason in silent:
         note(f"kvstore verify: {reason}")
     skipped = await lacking(store_at(serving, plan.credentials, idempotent=False), plan.workloads, plan.prefix)

@@ -30,7 +30,7 @@ from kvstore.backends.cluster.connections import (
     not_connected,
 )
 from kvstore.backends.credentials import Credentials
-from kvstore.backends.tls_errors import tls_fault
+from kvstore.backends.tls_errors import certificate_error, tls_fault
 from kvstore.errors import NoNodeReachable
 
 if TYPE_CHECKING:
@@ -103,7 +103,7 @@ async def _once(request: aiohttp.ClientRequest, handler: aiohttp.ClientHandlerTy
         raise lost(request.method, NO_HTTP) from error
     except (aiohttp.ClientError, OSError) as error:
         if fault := tls_fault(error) or await _alert_after(request):
-            raise NoNodeReachable(fault, is_lasting=True) from error
+            raise certificate_error(fault) from error
         raise lost(request.method, str(error) or type(error).__name__) from error
 
 
@@ -164,7 +164,7 @@ async def _hung_up(connection: Connection) -> NoNodeReachable:
             await connection.protocol.read()
     except (aiohttp.ClientError, aiohttp.EofStream, OSError) as error:
         if fault := tls_fault(error):
-            return NoNodeReachable(fault, is_lasting=True)
+            return certificate_error(fault)
     finally:
         connection.close()
     return NoNodeReachable(CLOSED_AT_ONCE, is_there=True)

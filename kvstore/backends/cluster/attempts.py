@@ -19,6 +19,7 @@ import secrets
 from collections.abc import Sequence
 
 from kvstore.api import request_ids
+from kvstore.api.connection_problems import PROTOCOL
 from kvstore.api.paths import APPEND, BATCH, COUNT, GETSET, INCR, KEYS, LISTING, LOCKS, TOUCH, TXN
 from kvstore.api.shared_calls import Call
 from kvstore.backends.cluster.blocking import BlockingExchange
@@ -271,12 +272,13 @@ class Attempts:
     def _error_of(self, answer: NodeAnswer) -> KvstoreError:
         if answer.status == MISDIRECTED:
             detail = str(fields_of(answer)["detail"]).removesuffix(".")
-            return self._unanswered(answer.endpoint, NoNodeReachable(detail, is_lasting=True))
+            error = NoNodeReachable(detail, is_lasting=True, connection_problem=PROTOCOL)
+            return self._unanswered(answer.endpoint, error)
         return error_of_fields(answer.status, fields_of(answer), answer.headers, self._request.is_read)
 
     def _unanswered(self, endpoint: str, error: KvstoreError) -> KvstoreError:
         """Record that no node responded at this endpoint, and return the error."""
-        self._policy.unanswered[endpoint] = error.detail
+        self._policy.unanswered[endpoint] = error
         self._pool.pass_over(endpoint)
         return error
 

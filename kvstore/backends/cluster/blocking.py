@@ -18,8 +18,7 @@ from kvstore.backends.cluster import connections
 from kvstore.backends.cluster.connections import KEPT_S, Connections, NodeAnswer
 from kvstore.backends.cluster.pipeline import SLOW_S, Pending, Pipeline, Result, request_bytes
 from kvstore.backends.cluster.response_parser import ResponseParser
-from kvstore.backends.tls_errors import tls_fault
-from kvstore.errors import NoNodeReachable
+from kvstore.backends.tls_errors import certificate_error, tls_fault
 
 CONNECT_S = 0.1
 """The timeout of the TCP handshake, and of the TLS handshake. A slower node is left to the event loop."""
@@ -197,7 +196,7 @@ class BlockingExchange:
         if self._outcome is not Pending.SLOW:
             return
         if fault := tls_fault(error):  # In TLS 1.3, a client certificate is refused after the request is written.
-            self._finish(NoNodeReachable(fault, is_lasting=True), is_reusable=False)
+            self._finish(certificate_error(fault), is_reusable=False)
         else:
             self._finish(connections.lost(self.call.method, reason), is_reusable=False)
 

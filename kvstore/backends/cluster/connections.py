@@ -32,10 +32,11 @@ from urllib.parse import urlsplit
 import msgspec
 
 from kvstore.api.addresses import parse_endpoints, without_user
+from kvstore.api.connection_problems import CERTIFICATE, PROTOCOL
 from kvstore.api.shared_calls import Call
 from kvstore.backends.cluster.known_addresses import KnownAddresses
 from kvstore.backends.credentials import NOBODY, Credentials
-from kvstore.backends.tls_errors import handshake_fault
+from kvstore.backends.tls_errors import handshake_fault, tls_fault
 from kvstore.backends.unpatched import unpatched
 from kvstore.errors import KvstoreError, NoNodeReachable, OutcomeUnknown, ReadFailed, ReadTimedOut
 
@@ -255,7 +256,8 @@ def not_connected(error: BaseException, endpoint: str) -> NoNodeReachable:
     url = urlsplit(endpoint)
     number = getattr(error, "errno", None)
     if isinstance(error, ssl.SSLError):
-        return NoNodeReachable(handshake_fault(error) + hints(endpoint), is_lasting=True)
+        problem = CERTIFICATE if tls_fault(error) else PROTOCOL
+        return NoNodeReachable(handshake_fault(error) + hints(endpoint), is_lasting=True, connection_problem=problem)
     if isinstance(error, TimeoutError):
         why = f"not connected in time; {IF_NO_TLS}" if url.scheme == "https" else "not connected in time"
     elif url.scheme == "https" and isinstance(error, ConnectionResetError):
@@ -266,6 +268,8 @@ def not_connected(error: BaseException, endpoint: str) -> NoNodeReachable:
         why = str(error.strerror)
     else:
         why = os.strerror(number) if number else str(error)
+    if url.scheme == "https" and isinstance(error, TimeoutError | ConnectionResetError):
+        return NoNodeReachable(why + hints(endpoint), connection_problem=PROTOCOL)
     return NoNodeReachable(why + hints(endpoint))
 
 

@@ -31,7 +31,7 @@ from kvstore.api.shared_calls import Call, CallResponse
 from kvstore.backends.cluster import connections
 from kvstore.backends.cluster.connections import KEPT_S, Connections, NodeAnswer
 from kvstore.backends.cluster.response_parser import ResponseParser, parse_headers
-from kvstore.backends.tls_errors import tls_fault
+from kvstore.backends.tls_errors import certificate_error, tls_fault
 from kvstore.errors import KvstoreError, NoNodeReachable
 
 SHARED_MAX = 32
@@ -369,7 +369,7 @@ class _Connection(asyncio.BufferedProtocol):
         finally:
             self.close(connections.CLOSED_AT_ONCE)
         if self._tls_fault.done() and (fault := self._tls_fault.result()):
-            return NoNodeReachable(fault, is_lasting=True)
+            return certificate_error(fault)
         return NoNodeReachable(connections.CLOSED_AT_ONCE, is_there=True)
 
     def write(self, exchanges: list[Exchange], credentials: Mapping[str, str], *, is_reported: bool = True) -> None:
@@ -416,7 +416,7 @@ class _Connection(asyncio.BufferedProtocol):
         """Fail the calls that have no response."""
         self._tls_fault.set_result(fault := tls_fault(error))
         if fault:  # In TLS 1.3, the refusal of a client certificate arrives after the request has been written.
-            _resolve_all(self._exchanges, NoNodeReachable(fault, is_lasting=True))
+            _resolve_all(self._exchanges, certificate_error(fault))
         if self._exchanges and error is None:
             self._parser.feed_eof()
             self._receive(b"")

@@ -14,6 +14,7 @@ import msgspec
 
 from kvstore import errors
 from kvstore.api.durations import seconds_of
+from kvstore.api.paths import UNKNOWN_PATH_DETAIL
 from kvstore.backends.cluster.connections import NodeAnswer, hints
 from kvstore.cluster.runtime.clock import SystemClock
 from kvstore.errors import KIND_OF_CODE, KvstoreError, NotApplied, OutcomeUnknown, ReadFailed
@@ -212,6 +213,8 @@ def error_of_fields(status: int, fields: Mapping[str, Any], headers: Mapping[str
     wait = headers.get("Retry-After", "")
     if wait.isascii() and wait.isdigit():  # else it is a date
         more["retry_after"] = float(wait)
+    if code == "not-found" and detail == UNKNOWN_PATH_DETAIL:
+        more["is_unknown_path"] = True
     if "KV-Deleted" in headers:
         more["version"] = headers["KV-Deleted"]
     kind = _kind(status, code, str(fields.get("outcome", "")), is_read)

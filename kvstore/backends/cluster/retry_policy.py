@@ -18,6 +18,7 @@ from __future__ import annotations
 import math
 
 from kvstore.api import request_ids
+from kvstore.api.connection_problems import combined_problem_fields
 from kvstore.api.paths import APPEND, BATCH, LISTING, RANDOM_KEY, TXN
 from kvstore.backends.cluster.node_pool import NodePool
 from kvstore.backends.cluster.node_request import AppliedBefore, Request
@@ -67,7 +68,7 @@ class RetryPolicy:
         self.not_before_s: dict[str, float] = {}
         """When each endpoint that failed may be tried again."""
         self._failures: dict[str, int] = {}
-        self.unanswered: dict[str, str] = {}
+        self.unanswered: dict[str, KvstoreError] = {}
         """Why each endpoint gave no response."""
         self.error: KvstoreError | None = None
         self.key = key = request.idempotency_key
@@ -173,10 +174,12 @@ class RetryPolicy:
         """Return a node's error as it is. For any other error, list the endpoints that were tried."""
         if error.status is not None:
             return error
-        return type(error)(_MESSAGES[type(error)].format(self._tried()), tried=dict(self.unanswered))
+        tried = {endpoint: failure.detail for endpoint, failure in self.unanswered.items()}
+        problem_fields = combined_problem_fields(self.unanswered.values())
+        return type(error)(_MESSAGES[type(error)].format(self._tried()), tried=tried, **problem_fields)
 
     def _tried(self) -> str:
-        return "; ".join(f"{endpoint}: {why}" for endpoint, why in self.unanswered.items())
+        return "; ".join(f"{endpoint}: {error.detail}" for endpoint, error in self.unanswered.items())
 
 
 def refuses_key(error: KvstoreError) -> bool:

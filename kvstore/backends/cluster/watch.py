@@ -12,6 +12,7 @@ from urllib.parse import quote, urlencode
 import aiohttp
 import orjson
 
+from kvstore.api.connection_problems import combined_problem_fields
 from kvstore.api.paths import EVENT_STREAM, WATCH
 from kvstore.backends.cluster.connections import NodeAnswer
 from kvstore.backends.cluster.nodes import Nodes
@@ -59,7 +60,8 @@ async def changes(
         if not has_begun and (is_hopeless or now_s() + pause_s > deadline_s):
             tried = "; ".join(f"{endpoint}: {error}" for endpoint, error in errors.items())
             said = (error for error in errors.values() if error.status is not None)
-            raise next(said, NoNodeReachable(f"No node could be reached, so nothing is watched: {tried}."))
+            detail = f"No node could be reached, so nothing is watched: {tried}."
+            raise next(said, NoNodeReachable(detail, **combined_problem_fields(errors.values())))
         await asyncio.sleep(pause_s * nodes.random.uniform(0.5, 1.0))
         pause_s = min(2 * pause_s, LONGEST_PAUSE_S)
 

@@ -15,6 +15,7 @@ import msgspec
 
 from kvstore import errors
 from kvstore.api import addresses
+from kvstore.api.connection_problems import PROTOCOL, combined_problem_fields
 from kvstore.backends.cluster.connections import Connections
 from kvstore.backends.engines.address import Address
 from kvstore.backends.engines.engine import Cell, Change, Compacted, Found, Lease, Write
@@ -365,4 +366,5 @@ def _unreachable(faults: Mapping[str, errors.KvstoreError]) -> errors.NoNodeReac
     return errors.NoNodeReachable(
         f"No member of etcd could be asked, and nothing was sent ({why}). See whether they run, and whether with TLS.",
         is_lasting=all(fault.fields.get("is_lasting") for fault in faults.values()),
+        **(combined_problem_fields(faults.values()) or {"connection_problem": PROTOCOL}),
     )

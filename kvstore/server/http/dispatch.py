@@ -23,7 +23,7 @@ from multidict import CIMultiDictProxy, istr
 
 from kvstore.api import request_ids, sessions
 from kvstore.api.limits import VALUE_BYTES_MAX_MAX
-from kvstore.api.paths import BATCH, KEYS, LISTING, TOKENS
+from kvstore.api.paths import BATCH, KEYS, LISTING, TOKENS, UNKNOWN_PATH_DETAIL
 from kvstore.cluster.admission.controller import FEW, Admission
 from kvstore.cluster.locks.service import ClusterLocks
 from kvstore.cluster.runtime.byte_pool import Reservation
@@ -729,7 +729,7 @@ def _fault(request: Head, request_id: str) -> Problem:
 
 
 def _nothing_there() -> Problem:
-    return Problem("not-found", "Nothing is served under this path; see /openapi.json.")
+    return Problem("not-found", UNKNOWN_PATH_DETAIL)
 
 
 def _wrong_method(method: str, known: Collection[str]) -> Problem:

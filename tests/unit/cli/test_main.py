@@ -14,7 +14,7 @@ from click.testing import CliRunner
 from kvstore.backends.cluster.responses import error_of_fields
 from kvstore.cli import main as program
 from kvstore.cli.commands.dev import BASE_PORT_MAX, NODES_MAX
-from kvstore.cli.common.errors import CommandFailed, ExitCode, exit_code_of
+from kvstore.cli.common.errors import CommandFailed, ExitCode, advice_on, exit_code_of
 from kvstore.cli.common.options import DURATION, option
 from kvstore.cli.main import COMMANDS
 from kvstore.errors import NoNodeReachable, OutcomeUnknown
@@ -158,6 +158,19 @@ def test_every_refusal_of_a_node_has_its_exit_code() -> None:
     by_status = {400: 2, 401: 7, 403: 7, 408: 5, 409: 4, 410: 4, 412: 4, 429: 7, 503: 5, 504: 6, 505: 6, 507: 5}
     by_code = {"not-found": 3, "no-value": 4, "version-lost": 5}
     assert exits == {code: by_status.get(refused[code].status or 0, 2) for code in exits} | by_code
+
+
+def test_an_unknown_path_is_not_reported_as_a_missing_key() -> None:
+    """Every released node sends this text, and it is all that distinguishes the two cases."""
+    problem = {"code": "not-found", "detail": "Nothing is served under this path; see /openapi.json."}
+    error = error_of_fields(404, problem, {}, True)
+    assert exit_code_of(error) == ExitCode.USAGE
+    assert "upgrade all nodes" in advice_on(error)
+
+
+def test_advice_to_start_nodes_depends_on_the_cause_and_not_on_the_message() -> None:
+    assert "kvstore dev" in advice_on(NoNodeReachable("http://TLS-certificate-host: Connection refused"))
+    assert advice_on(NoNodeReachable("rejected", connection_problem="certificate")) == ""
 
 
 @pytest.mark.parametrize(
