@@ -28,7 +28,7 @@ class Event(msgspec.Struct, frozen=True):
         return None if self.value is None else self.value.decode()
 
 
-class News(msgspec.Struct, frozen=True):
+class EventBatch(msgspec.Struct, frozen=True):
     """Some events, maybe none."""
 
     events: Sequence[Event]

@@ -35,7 +35,7 @@ _NOTHING = Record(OLDEST, OLDEST, False, None)
 # -- what is asked -----------------------------------------------------------------------------------------------------
 
 
-class Planned(NamedTuple):
+class ValidatedOp(NamedTuple):
     """A comparison or a step, checked."""
 
     key: bytes
@@ -44,7 +44,7 @@ class Planned(NamedTuple):
     """What a refusal says of where it stands."""
 
 
-def plan(compare: Sequence[values.Compare], steps: Sequence[values.Step]) -> list[Planned]:
+def validate_transaction(compare: Sequence[values.Compare], steps: Sequence[values.Step]) -> list[ValidatedOp]:
     """The comparisons, then the steps. Raises BadRequest."""
     planned = [_planned(one, compare=place) for place, one in enumerate(compare)]
     planned += [_planned(one, operation=place) for place, one in enumerate(steps)]
@@ -53,15 +53,15 @@ def plan(compare: Sequence[values.Compare], steps: Sequence[values.Step]) -> lis
     return planned
 
 
-def alone(operation: values.Operation, level: Level) -> Planned:
+def validate_operation(operation: values.Operation, level: Level) -> ValidatedOp:
     """One that is no part of a transaction. Raises BadRequest."""
-    return Planned(validation.key(operation.key.encode()), _edit_of(operation, level), {})
+    return ValidatedOp(validation.key(operation.key.encode()), _edit_of(operation, level), {})
 
 
-def _planned(one: values.Compare | values.Step, **place: int) -> Planned:
+def _planned(one: values.Compare | values.Step, **place: int) -> ValidatedOp:
     where = {"key": one.key, **place}
     try:
-        return Planned(validation.key(one.key.encode()), _edit_of(one, Level.STRONG), where)
+        return ValidatedOp(validation.key(one.key.encode()), _edit_of(one, Level.STRONG), where)
     except KvstoreError as refusal:
         raise _at(where, refusal) from None
 
@@ -108,10 +108,10 @@ def condition_of(if_match: object) -> Condition:
         return Condition(ConditionKind.IF_ABSENT)
     if if_match == "*":
         return Condition(ConditionKind.IF_EXISTS)
-    return Condition(ConditionKind.IF_VERSION, version_of("if_match", str(if_match)))
+    return Condition(ConditionKind.IF_VERSION, parse_version_argument("if_match", str(if_match)))
 
 
-def version_of(name: str, said: str | None) -> int:
+def parse_version_argument(name: str, said: str | None) -> int:
     """NONE where none is said. Raises BadRequest."""
     try:
         return NONE if said is None else parse_version(said)
@@ -126,13 +126,13 @@ def fence_of(fence: values.Fence | values.Fencing | None, level: Level, done: st
     return validation.fence(fence.lock.encode(), fence.fence, level, done)
 
 
-def bounds(prefix: str, after: str | None) -> tuple[bytes, bytes | None]:
+def validate_page_bounds(prefix: str, after: str | None) -> tuple[bytes, bytes | None]:
     """Of a listing. Raises BadRequest."""
     first = validation.text("prefix", prefix.encode(), KEY_BYTES_MAX, bytes_min=0)
     return first, validation.text("after", after.encode(), KEY_BYTES_MAX) if after else None
 
 
-def end_of(prefix: bytes) -> bytes | None:
+def prefix_end(prefix: bytes) -> bytes | None:
     """The first key behind all that begin with the prefix; None where that is the end. A prefix is UTF-8: no 0xff."""
     return prefix[:-1] + bytes([prefix[-1] + 1]) if prefix else None
 
@@ -140,7 +140,7 @@ def end_of(prefix: bytes) -> bytes | None:
 # -- what becomes of it ------------------------------------------------------------------------------------------------
 
 
-class Moment(NamedTuple):
+class ReadView(NamedTuple):
     """The store as a transaction finds it."""
 
     record: Callable[[bytes], Record | None]
@@ -151,7 +151,7 @@ class Moment(NamedTuple):
     receipt: values.Receipt
 
 
-def run(planned: Sequence[Planned], moment: Moment) -> tuple[list[Any], dict[bytes, Record]]:
+def evaluate(planned: Sequence[ValidatedOp], moment: ReadView) -> tuple[list[Any], dict[bytes, Record]]:
     """The result of each step and the records to write; or only the refusal, and none."""
     stored = cache(lambda key: moment.record(key) or _NOTHING)
     checked = size_limits.check_transaction((one[:2] for one in planned), lambda key: len(stored(key).value or b""))
@@ -186,7 +186,7 @@ def never_granted(lock: LockState, base: Record | None, fence: Fence, done: str)
     return refusal_of(BadFence(lock.fence), done)
 
 
-def decision_of(name: str, decision: vote.Decision, is_new: bool) -> values.Decision:
+def vote_result(name: str, decision: vote.Decision, is_new: bool) -> values.Decision:
     """Of a vote, as it is told."""
     winner = decision.winner
     decided_at = rfc3339(decision.decided_ms)
@@ -220,12 +220,12 @@ def _at(place: dict[str, Any], refusal: KvstoreError) -> KvstoreError:
 # -- what is told again under an idempotency key -----------------------------------------------------------------------
 
 
-def packed(result: object) -> object:
+def pack_result(result: object) -> object:
     """A result or a refusal, fit for JSON."""
     return [result.code, result.detail, result.fields] if isinstance(result, KvstoreError) else result
 
 
-def unpacked(kept: Any) -> object:
+def unpack_result(kept: Any) -> object:
     """The way back."""
     match kept:
         case [code, detail, fields]:

@@ -14,42 +14,42 @@ Progress = Callable[[int], object]
 """Told how many keys there were so far. It runs on the client's event loop, and must not wait for anything."""
 
 
-async def count(store: Store, prefix: str, terms: CallOptions, progress: Progress | None) -> int:
+async def count(store: Store, prefix: str, options: CallOptions, progress: Progress | None) -> int:
     """How many there are."""
     total = 0
     after = None
     while True:
-        more, after = await store.count_part(prefix, after, terms)
-        total += more
+        page_count, after = await store.count_page(prefix, after, options)
+        total += page_count
         if progress is not None:
             progress(total)
         if after is None:
             return total
 
 
-async def delete(store: Store, prefix: str, terms: CallOptions, progress: Progress | None) -> int:
+async def delete(store: Store, prefix: str, options: CallOptions, progress: Progress | None) -> int:
     """How many there were. Raises OutcomeUnknown where it got part of the way."""
     total = 0
     after = None
     while True:
         try:
-            more, after = await store.delete_part(prefix, after, _of_part(terms, after))
+            page_count, after = await store.delete_page(prefix, after, _page_options(options, after))
         except KvstoreError as error:
             if not total:
                 raise
             total += error.fields.get("deleted", 0)
             detail = f"{total:,} keys are deleted, and others may be left ({error.code}). Delete the prefix again"
-            detail += "." if terms.idempotency_key is None else ", under another idempotency key."
+            detail += "." if options.idempotency_key is None else ", under another idempotency key."
             raise OutcomeUnknown(detail, deleted=total) from error
-        total += more
+        total += page_count
         if progress is not None:
             progress(total)
         if after is None:
             return total
 
 
-def _of_part(terms: CallOptions, after: str | None) -> CallOptions:
+def _page_options(options: CallOptions, after: str | None) -> CallOptions:
     """Each part is a request, and needs an idempotency key of its own: the same one when the call is repeated."""
-    if terms.idempotency_key is None or after is None:
-        return terms
-    return replace(terms, idempotency_key=sha256(f"{terms.idempotency_key}\0{after}".encode()).hexdigest())
+    if options.idempotency_key is None or after is None:
+        return options
+    return replace(options, idempotency_key=sha256(f"{options.idempotency_key}\0{after}".encode()).hexdigest())

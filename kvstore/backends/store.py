@@ -23,12 +23,12 @@ from msgspec import Struct, UnsetType
 
 from kvstore import values
 from kvstore.api.sessions import Versions
-from kvstore.backends.events import News
+from kvstore.backends.events import EventBatch
 from kvstore.errors import KvstoreError, NoNodeReachable, OutcomeUnknown, Unavailable
 
-Results = list[values.Value | values.Written | KvstoreError | None]
+BatchResults = list[values.Value | values.Written | KvstoreError | None]
 """Of a batch: one for each operation, in order."""
-Part = tuple[int, str | None]
+PageCount = tuple[int, str | None]
 """How many keys, and behind which the next part begins; None after the last."""
 
 TIMEOUT_S = 5.0
@@ -75,43 +75,43 @@ class Store(Protocol):
         """Called after the last; once. Locks that are held are not released: their leases end by themselves."""
         ...
 
-    async def read(self, what: values.Get, terms: CallOptions) -> values.Value | None:
+    async def read(self, operation: values.Get, options: CallOptions) -> values.Value | None:
         """The value; None where there is none."""
         ...
 
-    async def write(self, what: values.Put | values.Delete, terms: CallOptions) -> values.Written:
+    async def write(self, operation: values.Put | values.Delete, options: CallOptions) -> values.Written:
         """Puts or deletes; deleting what is not there succeeds."""
         ...
 
-    async def exists(self, key: str, terms: CallOptions) -> bool:
+    async def exists(self, key: str, options: CallOptions) -> bool:
         """Whether it has a value, which is not fetched."""
         ...
 
-    async def edit(self, what: values.Edit, terms: CallOptions) -> Any:
+    async def edit(self, operation: values.Edit, options: CallOptions) -> Any:
         """Of Incr the sum, of Append a Written, of Touch True, of GetSet the Value that was there or None."""
         ...
 
     async def txn(
-        self, compare: Sequence[values.Compare], steps: Sequence[values.Step], terms: CallOptions
+        self, compare: Sequence[values.Compare], steps: Sequence[values.Step], options: CallOptions
     ) -> list[Any]:
         """All or nothing; each result is what read(), write() or edit() gives. Raises ConditionFailed, with its key."""
         ...
 
-    async def count_part(self, prefix: str, after: str | None, terms: CallOptions) -> Part:
+    async def count_page(self, prefix: str, after: str | None, options: CallOptions) -> PageCount:
         """Counts a page of the keys with this prefix."""
         ...
 
-    async def delete_part(self, prefix: str, after: str | None, terms: CallOptions) -> Part:
+    async def delete_page(self, prefix: str, after: str | None, options: CallOptions) -> PageCount:
         """Deletes a page of the keys with this prefix."""
         ...
 
     async def page(
-        self, prefix: str, after: str | None, limit: int, terms: CallOptions, *, with_values: bool
+        self, prefix: str, after: str | None, limit: int, options: CallOptions, *, with_values: bool
     ) -> values.Page:
         """A part of the keys with this prefix, in byte order, those behind `after`; limit: 1 to 1,000 of them."""
         ...
 
-    def changes(self, prefix: str, after: str | None, *, with_values: bool) -> AsyncGenerator[News]:
+    def changes(self, prefix: str, after: str | None, *, with_values: bool) -> AsyncGenerator[EventBatch]:
         """What happens to the keys with this prefix behind that id, or from the first news on, which comes at once.
 
         It has no end. An event may come again, or be older than what was read meanwhile. During an outage, the store
@@ -119,7 +119,7 @@ class Store(Protocol):
         """
         ...
 
-    async def batch(self, operations: Sequence[values.Operation], terms: CallOptions) -> Results:
+    async def batch(self, operations: Sequence[values.Operation], options: CallOptions) -> BatchResults:
         """One result for each, in order: what was refused is an error in the list and leaves the rest alone.
 
         Those on one key take effect in the order they stand in. Raises where nothing is known of any of them.
@@ -164,7 +164,7 @@ class Store(Protocol):
 class DirectReads(Protocol):
     """An optional method of a store whose data is local. Any thread may call it, with or without an event loop."""
 
-    def read_direct(self, key: str, terms: CallOptions) -> values.Value | UnsetType | None:
+    def read_direct(self, key: str, options: CallOptions) -> values.Value | UnsetType | None:
         """Return the value, or None if there is none, without waiting for another process.
 
         Return UNSET if that is not possible, or if anything is wrong; the caller then uses read(), which says what.
@@ -173,5 +173,5 @@ class DirectReads(Protocol):
         ...
 
 
-Opened = Callable[[], Awaitable[Store]]
+StoreOpener = Callable[[], Awaitable[Store]]
 """The store of a client, opened if it was not."""

@@ -9,46 +9,48 @@ from collections.abc import Awaitable, Callable, Iterable
 
 from kvstore import values
 from kvstore.api.sessions import version_lost
-from kvstore.backends.local_ops import version_of
+from kvstore.backends.local_ops import parse_version_argument
 from kvstore.backends.store import CallOptions
 from kvstore.storage.ballot import BALLOT_MAX, NONE, parse_version
 
 
-class Wanted:
+class VersionFilter:
     """The versions that a read accepts."""
 
-    def __init__(self, key: str, terms: CallOptions, version_max: int = BALLOT_MAX) -> None:
+    def __init__(self, key: str, options: CallOptions, version_max: int = BALLOT_MAX) -> None:
         """Raises BadRequest.
 
         version_max: a higher version in a session is ignored, because it comes from the store that the data was copied
         from.
         """
-        self._terms = terms
-        self._least = version_of("at_least", terms.at_least)
-        self._known = version_of("newer_than", terms.newer_than)
-        seen = None if terms.session is None else terms.session.reserve(key.encode())
-        if seen is not None and seen <= version_max:
-            self._least = max(self._least, seen)
+        self._options = options
+        self._min_version = parse_version_argument("at_least", options.at_least)
+        self._known_version = parse_version_argument("newer_than", options.newer_than)
+        session_version = None if options.session is None else options.session.reserve(key.encode())
+        if session_version is not None and session_version <= version_max:
+            self._min_version = max(self._min_version, session_version)
 
-    async def of(self, found: values.Value | None, last_version: Callable[[], Awaitable[int]]) -> values.Value | None:
+    async def apply(
+        self, found: values.Value | None, last_version: Callable[[], Awaitable[int]]
+    ) -> values.Value | None:
         """Return what the read shows. Raises VersionLost.
 
         last_version: reads the highest version of the whole store. These stores keep no record of a deletion, so an
         absent key counts as deleted if the store has reached the required version.
         """
         if found is None:
-            if self._least != NONE and await last_version() < self._least:
-                raise version_lost(self._least)
+            if self._min_version != NONE and await last_version() < self._min_version:
+                raise version_lost(self._min_version)
             return None
-        if (version := parse_version(found.version)) < self._least:
-            raise version_lost(self._least)
-        note_in_session(self._terms, [found])
-        return found if version > self._known else None
+        if (version := parse_version(found.version)) < self._min_version:
+            raise version_lost(self._min_version)
+        record_in_session(self._options, [found])
+        return found if version > self._known_version else None
 
 
-def note_in_session(terms: CallOptions, results: Iterable[object]) -> None:
+def record_in_session(options: CallOptions, results: Iterable[object]) -> None:
     """Record the versions of the results in the call's session, if it has one."""
-    if terms.session is not None:
+    if options.session is not None:
         for result in results:
             if isinstance(result, values.Value | values.Written):
-                terms.session.note(result.key.encode(), parse_version(result.version))
+                options.session.note(result.key.encode(), parse_version(result.version))

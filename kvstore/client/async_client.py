@@ -23,7 +23,7 @@ from kvstore.backends.arguments import (
     wait_of,
     whole_of,
 )
-from kvstore.backends.store import CallOptions, Opened, Results, Store
+from kvstore.backends.store import BatchResults, CallOptions, Store, StoreOpener
 from kvstore.client.keys import AsyncKeys, AsyncSession, told
 from kvstore.client.lease_renewer import Clock
 from kvstore.client.locks import AsyncElection, AsyncHold, AsyncLock
@@ -43,7 +43,14 @@ class Pages:
     """One way through the keys with a prefix. A listing is no snapshot: each page is read when it is come to."""
 
     def __init__(
-        self, opened: Opened, prefix: str, after: str | None, limit: int | None, terms: CallOptions, *, values: bool
+        self,
+        opened: StoreOpener,
+        prefix: str,
+        after: str | None,
+        limit: int | None,
+        terms: CallOptions,
+        *,
+        values: bool,
     ) -> None:
         self._opened = opened
         self._prefix = prefix
@@ -230,7 +237,7 @@ class AsyncClient(AsyncKeys):
         w: Count | None = None,
         idempotency_key: str | None = None,
         timeout: float | None = None,
-    ) -> Results:
+    ) -> BatchResults:
         """Carries out many operations, Put, Get and Delete, with one result for each, in order. Not atomic.
 
         What was refused, or may have happened, is an error in the list; a Get of what is not there is None. Raises

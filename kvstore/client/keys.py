@@ -23,7 +23,7 @@ from kvstore.backends.arguments import (
     text_of,
     version_of,
 )
-from kvstore.backends.store import CallOptions, Opened, Store
+from kvstore.backends.store import CallOptions, Store, StoreOpener
 from kvstore.client.update import UPDATE_S, Change, Tries, as_one_of_several
 from kvstore.errors import BadRequest, Exists, NotFound, ValueMismatch, VersionMismatch
 from kvstore.values import (
@@ -369,7 +369,7 @@ class AsyncKeys(ABC):
 class AsyncSession(AsyncKeys):
     """Calls whose reads never show less than they have written or seen. It lasts as long as its client."""
 
-    def __init__(self, opened: Opened, consistency: Consistency | None, header: str | None) -> None:
+    def __init__(self, opened: StoreOpener, consistency: Consistency | None, header: str | None) -> None:
         try:
             versions = Versions(maybe(text_of, "header", header) or NEW)
         except ValueError as wrong:

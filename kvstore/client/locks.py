@@ -25,7 +25,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, Self, TypeVar
 
-from kvstore.backends.store import TEMPORARY_ERRORS, WAIT_S_MAX, Opened, Store
+from kvstore.backends.store import TEMPORARY_ERRORS, WAIT_S_MAX, Store, StoreOpener
 from kvstore.client.lease_renewer import Clock, LeaseKeeper
 from kvstore.errors import KvstoreError, LockLost
 from kvstore.values import Fence, Leader, Lease
@@ -87,7 +87,7 @@ class AsyncHold:
 
     def __init__(
         self,
-        opened: Opened,
+        opened: StoreOpener,
         name: str,
         owner: str | None,
         *,

@@ -56,7 +56,7 @@ def members_of(address: str | Iterable[str], credentials: Credentials = NOBODY) 
     if kind_of(texts) == "file":
         return (f"file:{path_of(texts)}",)
     if kind_of(texts) == "engine":
-        from kvstore.backends.engines.address import engine_at  # noqa: PLC0415
+        from kvstore.backends.engines.address import resolve_engine  # noqa: PLC0415
 
-        return engine_at(texts, credentials)[1].of_each_member()
+        return resolve_engine(texts, credentials)[1].of_each_member()
     return parse_endpoints(texts, credentials.scheme)

@@ -14,8 +14,8 @@ from contextlib import aclosing, suppress
 from typing import Any, Self
 
 from kvstore.api.limits import LIST_LIMIT_MAX
-from kvstore.backends.events import Event, News
-from kvstore.backends.store import CallOptions, Opened, Store
+from kvstore.backends.events import Event, EventBatch
+from kvstore.backends.store import CallOptions, Store, StoreOpener
 from kvstore.client.outage import Outage
 from kvstore.errors import NoNodeReachable, OutcomeUnknown, ReadFailed, Unavailable
 from kvstore.values import Entry, Page
@@ -31,7 +31,7 @@ log = logging.getLogger("kvstore.client")
 class _View:
     """What is known of a prefix, and how more is learned."""
 
-    def __init__(self, opened: Opened, prefix: str, values: bool, outage: Outage) -> None:
+    def __init__(self, opened: StoreOpener, prefix: str, values: bool, outage: Outage) -> None:
         self._opened = opened
         self._prefix = prefix
         self._values = values
@@ -42,7 +42,7 @@ class _View:
         """Versions, by key. Untold: there when it resumed, and maybe news to who watches."""
         self._was_reset = False
 
-    async def news(self, after: str | None, initial: bool) -> AsyncGenerator[News]:
+    async def news(self, after: str | None, initial: bool) -> AsyncGenerator[EventBatch]:
         """Yield empty news once the watch has begun. All later news has events or is a reset."""
         store = await self._opened()
         try:
@@ -51,24 +51,24 @@ class _View:
                 if not initial:
                     async for entries in self._pages(store, with_values=False, is_patient=False):
                         (self._untold if after else self._there).update((one.key, one.version) for one in entries)
-                yield News(())
+                yield EventBatch(())
                 while True:
                     events = [] if initial else await self._new(store, told.events)
                     if told.is_reset:
                         self._was_reset = True
                         log.warning("the watch of %r may have missed changes, and reads the prefix again", self._prefix)
                     if events or told.is_reset:
-                        yield News(events, told.is_reset)
+                        yield EventBatch(events, told.is_reset)
                     if initial or told.is_reset:
                         async for events in self._read_anew(store, reports_all=told.reuses_versions):
                             if events:
-                                yield News(events)
+                                yield EventBatch(events)
                     told = await self._next(changes)
                     initial = False
         finally:
             self._outage.cancel_warning()
 
-    async def _next(self, changes: AsyncIterator[News]) -> News:
+    async def _next(self, changes: AsyncIterator[EventBatch]) -> EventBatch:
         """Wait for the store's next news, through any outage that stays within the limit."""
         while (news := await self._outage.within_limit(anext(changes))).error is not None:
             self._outage.failed(news.error)
@@ -153,7 +153,7 @@ class AsyncWatch:
 
     def __init__(
         self,
-        opened: Opened,
+        opened: StoreOpener,
         prefix: str,
         *,
         values: bool,
@@ -163,7 +163,7 @@ class AsyncWatch:
     ) -> None:
         self._outage = Outage(prefix, max_outage)
         self._news = _View(opened, prefix, values, self._outage).news(after, initial)
-        self._coming: asyncio.Future[News] | None = None
+        self._coming: asyncio.Future[EventBatch] | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
         self._pid = os.getpid()
         self.ready: deque[Event] = deque()
@@ -211,7 +211,7 @@ class AsyncWatch:
             self.resets += coming.result().is_reset
             self._read_ahead()
 
-    def _read_ahead(self) -> asyncio.Future[News]:
+    def _read_ahead(self) -> asyncio.Future[EventBatch]:
         self._coming = asyncio.ensure_future(anext(self._news))
         self._coming.add_done_callback(_has_failed)  # keeps asyncio from logging an error that nobody has asked for
         return self._coming
@@ -252,7 +252,7 @@ class AsyncWatch:
         return event
 
 
-def _has_failed(task: asyncio.Future[News]) -> bool:
+def _has_failed(task: asyncio.Future[EventBatch]) -> bool:
     return task.cancelled() or task.exception() is not None
 
 

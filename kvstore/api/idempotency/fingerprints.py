@@ -39,23 +39,25 @@ def fingerprint(kind: str, *parts: object) -> bytes:
     return bytes([VERSION]) + blake2b(msgpack.encode((kind, parts)), digest_size=16).digest()
 
 
-def of_edits(edits: Iterable[tuple[bytes, Edit]], preconditions: legacy.Preconditions | None = None) -> bytes:
+def atomic_write_fingerprint(
+    edits: Iterable[tuple[bytes, Edit]], preconditions: legacy.Preconditions | None = None
+) -> bytes:
     """Fingerprint an atomic write. A single-key write equals the transaction that contains only that operation."""
     headers = preconditions and [sorted(one) if isinstance(one, frozenset) else one for one in preconditions]
     return fingerprint("edits", [_edit_fields(key, edit) for key, edit in edits], headers)
 
 
-def of_batch(operations: Sequence[values.Operation]) -> bytes:
+def batch_fingerprint(operations: Sequence[values.Operation]) -> bytes:
     """Fingerprint a batch on a file or an engine, including the operations that fail validation."""
     return fingerprint("batch", [*map(_operation_fields, operations)])
 
 
-def of_prefix_delete(prefix: bytes, after: bytes | None) -> bytes:
+def prefix_delete_fingerprint(prefix: bytes, after: bytes | None) -> bytes:
     """Fingerprint one page of a prefix delete on a file or an engine."""
     return fingerprint("delete-prefix", prefix, after)
 
 
-def of_http_request(request: legacy.HttpRequest) -> bytes:
+def http_request_fingerprint(request: legacy.HttpRequest) -> bytes:
     """Fingerprint a batch, prefix delete, lock, election or vote request to a cluster."""
     method, path, lock_token, page, body = request
     return fingerprint("http", method, ascii(path), ascii(lock_token), page, body)
@@ -85,18 +87,26 @@ def _action_fields(edit: Edit) -> tuple[object, ...]:
             return ("touch",)
 
 
-def _operation_fields(one: values.Operation) -> tuple[object, ...]:
+def _operation_fields(operation: values.Operation) -> tuple[object, ...]:
     # The fence number has not been validated yet, so it can be of any type or size.
-    fence = (one.fence.lock, str(one.fence.fence)) if isinstance(one.fence, values.Fence) else None
-    if isinstance(one, values.Get):
-        return "get", one.key, fence
-    condition = () if one.if_match is UNSET else (one.if_match,)
-    if isinstance(one, values.Delete):
-        return "delete", one.key, fence, condition
-    return "put", one.key, fence, condition, one.value, one.content_type or DEFAULT_CONTENT_TYPE, one.ttl
+    fence = (operation.fence.lock, str(operation.fence.fence)) if isinstance(operation.fence, values.Fence) else None
+    if isinstance(operation, values.Get):
+        return "get", operation.key, fence
+    condition = () if operation.if_match is UNSET else (operation.if_match,)
+    if isinstance(operation, values.Delete):
+        return "delete", operation.key, fence, condition
+    return (
+        "put",
+        operation.key,
+        fence,
+        condition,
+        operation.value,
+        operation.content_type or DEFAULT_CONTENT_TYPE,
+        operation.ttl,
+    )
 
 
-class Match(Enum):
+class FingerprintMatch(Enum):
     """The result of comparing a request with an idempotency record."""
 
     SAME = auto()
@@ -116,27 +126,27 @@ class Fingerprints(NamedTuple):
     is_exhaustive: bool = True
     """False if an older release can compute a fingerprint for this request that is in neither of the two."""
 
-    def match(self, stored_versioned: bytes, stored_legacy: bytes) -> Match:
+    def match(self, stored_versioned: bytes, stored_legacy: bytes) -> FingerprintMatch:
         """Compare with a record. stored_versioned is empty if an older release wrote the record."""
         if stored_versioned == self.versioned or stored_legacy == self.legacy:
-            return Match.SAME
+            return FingerprintMatch.SAME
         if stored_versioned[:1] == self.versioned[:1]:
-            return Match.DIFFERENT
+            return FingerprintMatch.DIFFERENT
         if stored_legacy in self.other_legacy():
-            return Match.SAME
-        return Match.DIFFERENT if self.is_exhaustive else Match.UNSURE
+            return FingerprintMatch.SAME
+        return FingerprintMatch.DIFFERENT if self.is_exhaustive else FingerprintMatch.UNSURE
 
     def require_same(self, stored_versioned: bytes, stored_legacy: bytes) -> None:
         """Raise BadRequest if the record belongs to another call, and OutcomeUnknown if that cannot be decided."""
         match = self.match(stored_versioned, stored_legacy)
-        if match is Match.UNSURE:
-            raise cannot_compare()
-        if match is Match.DIFFERENT:
+        if match is FingerprintMatch.UNSURE:
+            raise incomparable_record_error()
+        if match is FingerprintMatch.DIFFERENT:
             detail = "This idempotency key came with another call, and nothing was done. Give each call one of its own."
             raise BadRequest(detail, code="idempotency-key-reused")
 
 
-def cannot_compare() -> OutcomeUnknown:
+def incomparable_record_error() -> OutcomeUnknown:
     """Return the error for Match.UNSURE."""
     return OutcomeUnknown(
         "An older release recorded a request with this idempotency key, and that record cannot be compared with this "

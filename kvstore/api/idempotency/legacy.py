@@ -64,12 +64,12 @@ def cluster_write(key: bytes, edit: Edit, preconditions: Preconditions | None, v
     if preconditions is not None:
         text = "Preconditions(match={!r}, unmodified_since_s={!r}, none_match={!r}, modified_since_s=None)"
         text = text.format(*preconditions)
-    return _packed((key, _edit_array(edit, value_limit), text))
+    return _hash_msgpack((key, _edit_array(edit, value_limit), text))
 
 
 def cluster_transaction(edits: Sequence[tuple[bytes, Edit]], value_limit: int) -> bytes:
     """Fingerprint a transaction as a node with this value limit did."""
-    return _packed([(key, _edit_array(edit, value_limit)) for key, edit in edits])
+    return _hash_msgpack([(key, _edit_array(edit, value_limit)) for key, edit in edits])
 
 
 def value_limits(edits: Sequence[tuple[bytes, Edit]]) -> Sequence[int]:
@@ -105,7 +105,7 @@ def cluster_request(request: HttpRequest, level: str) -> bytes:
         "max": None,
         "all": is_all,
     }
-    return _packed((ascii((request.method, request.path, request.lock_token)), options, request.body))
+    return _hash_msgpack((ascii((request.method, request.path, request.lock_token)), options, request.body))
 
 
 # -- etcd and other engines --------------------------------------------------------------------------------------------
@@ -113,7 +113,7 @@ def cluster_request(request: HttpRequest, level: str) -> bytes:
 
 def engine_steps(steps: Sequence[Step]) -> bytes:
     """Fingerprint a single-key write or a transaction."""
-    return _packed([*map(_step_array, steps)])
+    return _hash_msgpack([*map(_step_array, steps)])
 
 
 def engine_batch(steps: Sequence[Step | KvstoreError]) -> bytes:
@@ -121,22 +121,22 @@ def engine_batch(steps: Sequence[Step | KvstoreError]) -> bytes:
     arrays = (
         [one.code, one.detail, one.fields] if isinstance(one, KvstoreError) else _step_array(one) for one in steps
     )
-    return _packed(["batch", *arrays])
+    return _hash_msgpack(["batch", *arrays])
 
 
 def engine_batch_part() -> bytes:
     """Return the constant that stood in the record of each commit of a batch."""
-    return _packed(None)
+    return _hash_msgpack(None)
 
 
 def engine_prefix_delete(prefix: bytes, after: bytes | None) -> bytes:
     """Fingerprint one page of a prefix delete."""
-    return _packed((prefix, after))
+    return _hash_msgpack((prefix, after))
 
 
 def _step_array(step: Step) -> tuple[object, ...]:
-    key, edit, place = step
-    return key, _edit_array(edit, DEFAULT_VALUE_LIMIT), place
+    key, edit, location = step
+    return key, _edit_array(edit, DEFAULT_VALUE_LIMIT), location
 
 
 def _edit_array(edit: Edit, value_limit: int) -> tuple[object, ...]:
@@ -165,7 +165,7 @@ def _action(action: Get | Set | Add | Append | Touch, value_limit: int) -> tuple
             return "Touch", 5, {}
 
 
-def _packed(content: object) -> bytes:
+def _hash_msgpack(content: object) -> bytes:
     return blake2b(msgpack.encode(content), digest_size=16).digest()
 
 
@@ -174,17 +174,17 @@ def _packed(content: object) -> bytes:
 
 def file_operations(steps: Sequence[WriteRequest | ReadRequest | KvstoreError], level: str) -> bytes:
     """Fingerprint a put, a delete or a batch that was made at this consistency level."""
-    return _written(f"[{', '.join(_operation_text(step, level) for step in steps)}]")
+    return _hash_text(f"[{', '.join(_operation_text(step, level) for step in steps)}]")
 
 
 def file_transaction(steps: Sequence[Step]) -> bytes:
     """Fingerprint an edit or a transaction."""
-    return _written(f"[{', '.join(_step_texts(steps))}]")
+    return _hash_text(f"[{', '.join(_step_texts(steps))}]")
 
 
 def file_prefix_delete(prefix: bytes, after: bytes | None) -> bytes:
     """Fingerprint one page of a prefix delete."""
-    return _written(f"({prefix!a}, {after!a})")
+    return _hash_text(f"({prefix!a}, {after!a})")
 
 
 def _operation_text(step: WriteRequest | ReadRequest | KvstoreError, level: str) -> str:
@@ -201,7 +201,7 @@ def _operation_text(step: WriteRequest | ReadRequest | KvstoreError, level: str)
 
 
 def _step_texts(steps: Sequence[Step]) -> Iterator[str]:
-    for key, edit, place in steps:
+    for key, edit, location in steps:
         action = "None"
         if edit.action is not None:
             name, _, fields = _action(edit.action, DEFAULT_VALUE_LIMIT)
@@ -209,7 +209,7 @@ def _step_texts(steps: Sequence[Step]) -> Iterator[str]:
         yield (
             f"Planned(key={key!a}, edit=Edit(action={action}, condition={_condition_text(edit.condition)}, "
             f"equals={edit.equals!a}, fence={_fence_text(edit.fence)}, ttl_ms={edit.ttl_ms}, turn=0, now_ms=0), "
-            f"place={place!a})"
+            f"place={location!a})"
         )
 
 
@@ -222,5 +222,5 @@ def _fence_text(fence: Fence | None) -> str:
     return "None" if fence is None else f"Fence(lock={fence.lock!a}, number={fence.number!a})"
 
 
-def _written(text: str) -> bytes:
+def _hash_text(text: str) -> bytes:
     return blake2b(text.encode(), digest_size=16).digest()

@@ -26,8 +26,8 @@ from kvstore.backends.cluster.nodes import Nodes, Request, refuses_key
 from kvstore.backends.cluster.requests import JSON, batch_body, keyed, query_of, request_of, transaction_of
 from kvstore.backends.cluster.responses import Reader, Result, error_of_fields
 from kvstore.backends.credentials import NOBODY, Credentials
-from kvstore.backends.events import News
-from kvstore.backends.store import CALLER, TIMEOUT_S, CallOptions, Part, Results
+from kvstore.backends.events import EventBatch
+from kvstore.backends.store import CALLER, TIMEOUT_S, BatchResults, CallOptions, PageCount
 from kvstore.errors import BadRequest, KvstoreError, OutcomeUnknown, ReadFailed, VersionMismatch
 
 LOCKS_PAGE = "1000"
@@ -141,12 +141,12 @@ class HttpStore:
                 raise ReadFailed("No node gave an answer to the transaction. Reading again is safe.") from error
             raise
 
-    async def count_part(self, prefix: str, after: str | None, terms: CallOptions) -> Part:
+    async def count_page(self, prefix: str, after: str | None, terms: CallOptions) -> PageCount:
         """Counts a page."""
         request = Request("GET", COUNT, query_of(terms, prefix=prefix or None, after=after, limit=LIST_LIMIT_MAX))
         return await self._answered(request, terms.timeout_s, partial(responses.part_of, "count"))
 
-    async def delete_part(self, prefix: str, after: str | None, terms: CallOptions) -> Part:
+    async def delete_page(self, prefix: str, after: str | None, terms: CallOptions) -> PageCount:
         """Deletes a page. Only under a key is it sent again: a lost try could delete what is written after the call."""
         query = query_of(
             terms, prefix=prefix or None, all=None if prefix else "true", after=after, limit=LIST_LIMIT_MAX
@@ -160,13 +160,13 @@ class HttpStore:
         query = query_of(terms, prefix=prefix or None, values="true" if with_values else None, after=after, limit=limit)
         return await self._answered(Request("GET", LISTING, query), terms.timeout_s, responses.page_of)
 
-    def changes(self, prefix: str, after: str | None, *, with_values: bool) -> AsyncGenerator[News]:
+    def changes(self, prefix: str, after: str | None, *, with_values: bool) -> AsyncGenerator[EventBatch]:
         """From one node after the other."""
         from kvstore.backends.cluster import watch  # noqa: PLC0415 - it needs aiohttp, which is slow to import
 
         return watch.changes(self._nodes, prefix, after, with_values, self.timeout_s)
 
-    async def batch(self, operations: Sequence[values.Operation], terms: CallOptions) -> Results:
+    async def batch(self, operations: Sequence[values.Operation], terms: CallOptions) -> BatchResults:
         """One result for each, in order."""
         reads = [isinstance(operation, values.Get) for operation in operations]
         body = batch_body(operations)
@@ -268,9 +268,9 @@ async def _found(answered: Awaitable[Result]) -> Result | None:
         raise
 
 
-def _results_of(operations: Sequence[values.Operation], answer: NodeAnswer) -> Results:
+def _results_of(operations: Sequence[values.Operation], answer: NodeAnswer) -> BatchResults:
     receipt = responses.receipt_of(answer.headers)
-    results: Results = []
+    results: BatchResults = []
     for operation, result in zip(operations, answer.json()["results"], strict=True):
         is_read = isinstance(operation, values.Get)
         if result["status"] < 400:

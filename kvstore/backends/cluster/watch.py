@@ -18,7 +18,7 @@ from kvstore.backends.cluster.connections import NodeAnswer
 from kvstore.backends.cluster.nodes import Nodes
 from kvstore.backends.cluster.responses import error_of_fields, fields_of
 from kvstore.backends.cluster.retry_policy import FIRST_PAUSE_S, LONGEST_PAUSE_S
-from kvstore.backends.events import Event, News
+from kvstore.backends.events import Event, EventBatch
 from kvstore.errors import KvstoreError, NoNodeReachable, NotAllowed, ReadFailed, Unavailable
 
 SILENCE_S = 4.0
@@ -30,7 +30,7 @@ log = logging.getLogger("kvstore.client")
 
 async def changes(
     nodes: Nodes, prefix: str, after: str | None, with_values: bool, timeout_s: float
-) -> AsyncGenerator[News]:
+) -> AsyncGenerator[EventBatch]:
     """See Store.changes. Once it has begun, it retries for ever and reports each failed attempt."""
     query = {"prefix": prefix, "values": str(with_values).lower(), "timeout": BEGIN_TIMEOUT}
     reader = _Reader(after or "")
@@ -53,7 +53,7 @@ async def changes(
                 errors[endpoint] = error
                 log.info("watching elsewhere than at %s: %s", endpoint, error)
                 if has_begun:
-                    yield News((), id=reader.id, error=ReadFailed(f"{endpoint}: {error}"))
+                    yield EventBatch((), id=reader.id, error=ReadFailed(f"{endpoint}: {error}"))
             nodes.pass_over(endpoint)
         may_pass = (Unavailable, NoNodeReachable, ReadFailed)
         is_hopeless = not any(isinstance(one, may_pass) and "is_lasting" not in one.fields for one in errors.values())
@@ -66,7 +66,7 @@ async def changes(
         pause_s = min(2 * pause_s, LONGEST_PAUSE_S)
 
 
-async def _stream(nodes: Nodes, endpoint: str, query: dict[str, str], reader: _Reader) -> AsyncGenerator[News]:
+async def _stream(nodes: Nodes, endpoint: str, query: dict[str, str], reader: _Reader) -> AsyncGenerator[EventBatch]:
     """What one node tells, until it raises KvstoreError."""
     headers = {"Accept": EVENT_STREAM} | ({"Last-Event-ID": quote(reader.id)} if reader.id else {})
     target = f"{WATCH}?{urlencode(query, quote_via=quote)}"
@@ -97,7 +97,7 @@ class _Reader:
         self.id = self._first_id = after
         """A node repeats the first until it has told all that was missed."""
 
-    def read(self, blocks: bytes) -> News:
+    def read(self, blocks: bytes) -> EventBatch:
         """Whole ones. Raises ValueError or KeyError."""
         events = []
         last_id = self.id
@@ -111,7 +111,7 @@ class _Reader:
                 data = orjson.loads(fields[b"data"])
                 events.append(Event(data["key"], data["kind"], data["version"], _value(data), last_id))
         self.id = last_id
-        return News(events, is_reset, last_id, is_current=last_id != self._first_id)
+        return EventBatch(events, is_reset, last_id, is_current=last_id != self._first_id)
 
 
 def _value(data: dict[str, str]) -> bytes | None:

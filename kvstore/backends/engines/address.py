@@ -12,8 +12,8 @@ from kvstore.api.addresses import parse_endpoints
 from kvstore.backends.credentials import Credentials
 from kvstore.backends.engines.engine import Engine
 
-GROUP = "kvstore.engines"
-_ETCD = EntryPoint("etcd", "kvstore.backends.engines.etcd:Etcd", GROUP)
+ENTRY_POINT_GROUP = "kvstore.engines"
+_ETCD = EntryPoint("etcd", "kvstore.backends.engines.etcd:Etcd", ENTRY_POINT_GROUP)
 _SCHEME = re.compile(r"([a-z][a-z0-9+.-]*)://", re.IGNORECASE)
 _TRANSPORTS = {"": None, "s": "https", "+https": "https", "+http": "http"}
 """By what stands behind the engine's name."""
@@ -40,18 +40,18 @@ class Address:
         return tuple(f"{self.name}{suffix}://{login}{host}" for host in hosts)
 
 
-def engine_at(texts: Sequence[str], credentials: Credentials) -> tuple[Callable[[Address], Engine], Address]:
+def resolve_engine(texts: Sequence[str], credentials: Credentials) -> tuple[Callable[[Address], Engine], Address]:
     """What makes the engine, and of what. Raises ValueError, TypeError."""
     text = ",".join(texts)
     scheme, *others = dict.fromkeys(map(str.lower, _SCHEME.findall(text)))
-    entry, transport = _registered(scheme)
+    entry, transport = _find_entry_point(scheme)
     if others:
         raise ValueError(f"{scheme}:// and {others[0]}:// are different stores; name the members of one")
     transport = transport or credentials.scheme
     try:
         urls = [*map(urlsplit, parse_endpoints(_SCHEME.sub("", text)))]
-    except ValueError as fault:
-        raise ValueError(_about(scheme, text, fault)) from None
+    except ValueError as error:
+        raise ValueError(_invalid_address_message(scheme, text, error)) from None
     if transport == "https":
         credentials.context()
     login = next((url for url in urls if url.username), urls[0])
@@ -61,8 +61,8 @@ def engine_at(texts: Sequence[str], credentials: Credentials) -> tuple[Callable[
     return entry.load(), Address(entry.name, members, transport == "https", credentials, user, password)
 
 
-def _registered(scheme: str) -> tuple[EntryPoint, str | None]:
-    entries = [_ETCD, *entry_points(group=GROUP)]
+def _find_entry_point(scheme: str) -> tuple[EntryPoint, str | None]:
+    entries = [_ETCD, *entry_points(group=ENTRY_POINT_GROUP)]
     for suffix, transport in _TRANSPORTS.items():
         for entry in entries:
             if scheme == entry.name + suffix:
@@ -71,7 +71,7 @@ def _registered(scheme: str) -> tuple[EntryPoint, str | None]:
     raise ValueError(f"no engine for {scheme}:// is installed; write https:// or http:// for nodes, {known} or file:")
 
 
-def _about(scheme: str, text: str, fault: ValueError) -> str:
+def _invalid_address_message(scheme: str, text: str, error: ValueError) -> str:
     if "@" in text:  # the fault may quote a piece of the password
         return f"that is no address; write {scheme}://USER:PASSWORD@HOST:PORT, the password's signs as %2C %2F %20 ..."
-    return str(fault).replace("http://", f"{scheme}://").partition(", such as")[0]
+    return str(error).replace("http://", f"{scheme}://").partition(", such as")[0]

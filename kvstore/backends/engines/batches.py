@@ -7,30 +7,30 @@ from collections.abc import Iterator, Sequence
 from copy import copy
 
 from kvstore.api.limits import DEFAULT_CONTENT_TYPE
-from kvstore.backends.engines.calls import Call, each
-from kvstore.backends.engines.idempotency import Mark
-from kvstore.backends.engines.leases import Leases
-from kvstore.backends.engines.transactions import Transaction
-from kvstore.backends.local_ops import Planned
-from kvstore.backends.store import Results
+from kvstore.backends.engines.calls import EngineCall, map_concurrently
+from kvstore.backends.engines.idempotency import IdempotencyRecord
+from kvstore.backends.engines.leases import LeaseCache
+from kvstore.backends.engines.transactions import OptimisticTransaction
+from kvstore.backends.local_ops import ValidatedOp
+from kvstore.backends.store import BatchResults
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.operations import Set
 from kvstore.errors import KvstoreError, OutcomeUnknown, TooLarge, Unavailable
 
-Part = tuple[int, ...]
+Chunk = tuple[int, ...]
 """Places in the batch."""
-OWN_WRITES = 2
+OVERHEAD_WRITES = 2
 """Of each commit: its mark, and that it deletes."""
 
 
-class Batch:
+class EngineBatch:
     """The operations of one call, checked or refused."""
 
     def __init__(
         self,
-        call: Call,
-        leases: Leases,
-        steps: Sequence[Planned | KvstoreError],
+        call: EngineCall,
+        leases: LeaseCache,
+        steps: Sequence[ValidatedOp | KvstoreError],
         level: Level,
         idempotency_key: str | None,
         idempotent: bool,
@@ -38,73 +38,77 @@ class Batch:
         self._call = call
         self._leases = leases
         self._level = level
-        self._key = idempotency_key
+        self._idempotency_key = idempotency_key
         self._idempotent = idempotent
-        self._steps = {place: step for place, step in enumerate(steps) if isinstance(step, Planned)}
-        self._results: Results = [None if isinstance(step, Planned) else step for step in steps]
+        self._steps = {index: step for index, step in enumerate(steps) if isinstance(step, ValidatedOp)}
+        self._results: BatchResults = [None if isinstance(step, ValidatedOp) else step for step in steps]
         self._failures: list[KvstoreError] = []
-        self._is_answered = False
+        self._has_response = False
 
-    async def results(self) -> Results:
+    async def run(self) -> BatchResults:
         """One for each. Raises KvstoreError where no part had an answer."""
-        for places in self._turns():
-            await each(self._carry_out, self._parts(places))
-        if self._failures and not self._is_answered:
+        for indexes in self._rounds():
+            await map_concurrently(self._run_chunk, self._chunks(indexes))
+        if self._failures and not self._has_response:
             raise max(self._failures, key=lambda error: isinstance(error, OutcomeUnknown))
         return self._results
 
-    def _turns(self) -> list[list[int]]:
+    def _rounds(self) -> list[list[int]]:
         """The first operation of each key, then the second, and so on."""
         seen: Counter[bytes] = Counter()
-        turns = defaultdict(list)
-        for place, step in self._steps.items():
+        rounds = defaultdict(list)
+        for index, step in self._steps.items():
             seen[step.key] += 1
-            turns[seen[step.key]].append(place)
-        return [*turns.values()]
+            rounds[seen[step.key]].append(index)
+        return [*rounds.values()]
 
-    def _parts(self, places: list[int]) -> Iterator[Part]:
+    def _chunks(self, indexes: list[int]) -> Iterator[Chunk]:
         engine = self._call.engine
-        begin = 0
-        writes = OWN_WRITES
+        start = 0
+        writes = OVERHEAD_WRITES
         size = 0
-        for end, place in enumerate(places):
-            more, larger = _cost(self._steps[place])
-            if end > begin and (writes + more > engine.writes_max or size + larger > engine.bytes_max):
-                yield tuple(places[begin:end])
-                begin = end
-                writes = OWN_WRITES
+        for end, index in enumerate(indexes):
+            step_writes, step_size = _cost(self._steps[index])
+            if end > start and (writes + step_writes > engine.writes_max or size + step_size > engine.bytes_max):
+                yield tuple(indexes[start:end])
+                start = end
+                writes = OVERHEAD_WRITES
                 size = 0
-            writes = writes + more
-            size = size + larger
-        yield tuple(places[begin:])
+            writes = writes + step_writes
+            size = size + step_size
+        yield tuple(indexes[start:])
 
-    async def _carry_out(self, part: Part) -> None:
-        for place, result in zip(part, await self._results_of(part), strict=True):
-            self._results[place] = result
+    async def _run_chunk(self, chunk: Chunk) -> None:
+        for index, result in zip(chunk, await self._commit_chunk(chunk), strict=True):
+            self._results[index] = result
 
-    async def _results_of(self, part: Part) -> Results:
+    async def _commit_chunk(self, chunk: Chunk) -> BatchResults:
         if self._failures:  # it might overtake what is in doubt
             unsent = Unavailable("An earlier part of the batch failed, so this was not sent. Send it again.")
-            return [unsent] * len(part)
-        mark = Mark(self._key and f"{self._key}\0{part[0]}-{part[-1]}") if self._key or self._idempotent else None
-        groups = [[self._steps[place]] for place in part]
+            return [unsent] * len(chunk)
+        record = (
+            IdempotencyRecord(self._idempotency_key and f"{self._idempotency_key}\0{chunk[0]}-{chunk[-1]}")
+            if self._idempotency_key or self._idempotent
+            else None
+        )
+        groups = [[self._steps[index]] for index in chunk]
         try:
-            results = await Transaction(copy(self._call), self._leases, groups, self._level, mark).results()
+            results = await OptimisticTransaction(copy(self._call), self._leases, groups, self._level, record).run()
         except TooLarge as error:  # this engine is set to take less than is usual
-            half = len(part) // 2
-            return await self._results_of(part[:half]) + await self._results_of(part[half:]) if half else [error]
+            half = len(chunk) // 2
+            return await self._commit_chunk(chunk[:half]) + await self._commit_chunk(chunk[half:]) if half else [error]
         except KvstoreError as error:
             if isinstance(error, OutcomeUnknown):
-                error.fields = {"idempotency_key": self._key}
+                error.fields = {"idempotency_key": self._idempotency_key}
             self._failures.append(error)
-            return [error] * len(part)
-        self._is_answered = True
+            return [error] * len(chunk)
+        self._has_response = True
         return results
 
 
-def _cost(step: Planned) -> tuple[int, int]:
+def _cost(step: ValidatedOp) -> tuple[int, int]:
     """How many keys of the engine it touches, and about how many bytes it sends."""
     action = step.edit.action if isinstance(step.edit.action, Set) else Set(None)
-    has_note = action.content_type != DEFAULT_CONTENT_TYPE or step.edit.ttl_ms > 0
-    keys = 1 + has_note + (step.edit.fence is not None)
+    has_metadata = action.content_type != DEFAULT_CONTENT_TYPE or step.edit.ttl_ms > 0
+    keys = 1 + has_metadata + (step.edit.fence is not None)
     return keys, keys * len(step.key) + len(action.value or b"")

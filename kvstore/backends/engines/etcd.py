@@ -24,10 +24,10 @@ from kvstore.backends.engines.etcd_gateway import (
     LoginEnded,
     MessageTooLarge,
     WatchDecoder,
-    cell_of,
-    operation_of,
-    result_of,
-    revision_of,
+    decode_cell,
+    decode_response,
+    encode_write,
+    response_revision,
 )
 from kvstore.backends.engines.server_clock import corrected_offset_ms, wall_ms
 
@@ -36,8 +36,8 @@ T = TypeVar("T")
 PORT = 2379
 HEAD_START_S = 0.05
 """Of each member before the next, when one is chosen."""
-GREETING_S = 5.0
-QUIET_S = 1.0
+PROBE_TIMEOUT_S = 5.0
+WATCH_IDLE_S = 1.0
 """So long a watch may be silent before its member is asked whether it lives; it has as long to say so."""
 WALK_KEYS_MAX = 4_000
 """A range of more keys is narrowed: see scan(). To walk so many costs etcd about as much as a request."""
@@ -67,7 +67,7 @@ class Etcd:
         self._choosing = asyncio.Lock()
         self._token: str | None = None
         self.replicas = self.clock_offset_ms = self._revision = 0
-        self._widths: dict[bytes, tuple[int, int]] = {}
+        self._scan_depths: dict[bytes, tuple[int, int]] = {}
         self._http = Connections(self._members, address.credentials)
         self._http.open()
 
@@ -75,7 +75,7 @@ class Etcd:
         """Chooses a member that answers."""
         async with self._choosing:
             if not self._is_chosen:
-                await self._choose()
+                await self._choose_member()
             if self._token is None:
                 self._token = await self._log_in()
             if not self.replicas:
@@ -98,22 +98,22 @@ class Etcd:
     async def read(self, keys: Sequence[bytes], *, is_strong: bool = True, at: int = 0) -> Found:
         """In as many transactions as it takes, the later ones at the revision of the first."""
         cells: list[Cell] = []
-        begin = 0
-        step = self.writes_max
-        while some := keys[begin : begin + step]:
-            how = {"serializable": not is_strong, "revision": at}
-            ranges = [{"request_range": {"key": key, **how}} for key in some]
+        start = 0
+        chunk_size = self.writes_max
+        while chunk := keys[start : start + chunk_size]:
+            options = {"serializable": not is_strong, "revision": at}
+            ranges = [{"request_range": {"key": key, **options}} for key in chunk]
             try:
-                answer = await self._call("kv/txn", {"success": ranges}, needs_leader=is_strong)
+                response = await self._call("kv/txn", {"success": ranges}, needs_leader=is_strong)
             except errors.DiskFull:  # a full etcd refuses even transactions that only read
                 return await self._read_one_by_one(keys, is_strong, at)
             except errors.TooLarge:  # The response is too large for the gateway, or --max-txn-ops is lower than usual.
-                if not (step := len(some) // 2):
+                if not (chunk_size := len(chunk) // 2):
                     raise
                 continue
-            cells += [cell_of(kv) for one in answer["responses"] for kv in one["response_range"].get("kvs", ())]
-            at = at or revision_of(answer)
-            begin = begin + len(some)
+            cells += [decode_cell(kv) for item in response["responses"] for kv in item["response_range"].get("kvs", ())]
+            at = at or response_revision(response)
+            start = start + len(chunk)
         return Found(cells, at)
 
     async def _read_one_by_one(self, keys: Sequence[bytes], is_strong: bool, at: int) -> Found:
@@ -132,17 +132,17 @@ class Etcd:
         So a scan that goes on from another asks only for keys that share `depth` bytes with its first: more bytes
         while there are too many such keys, and fewer, in growing strides, when they run out.
         """
-        depth, stride = self._widths.get(first, (0, 1))  # stays, for a repetition or a listing beside this one
+        depth, stride = self._scan_depths.get(first, (0, 1))  # stays, for a repetition or a listing beside this one
         shared = first[:depth].rstrip(b"\xff")
         stop = min(end, shared[:-1] + bytes([shared[-1] + 1])) if shared else end
-        how = {"serializable": not is_strong, "revision": at, "keys_only": not with_values}
-        answer = await self._range({"key": first, "range_end": stop, **how}, limit, is_strong)
-        cells = [*map(cell_of, answer.get("kvs", ()))]
-        revision = at or revision_of(answer)
-        if answer.get("more"):
+        options = {"serializable": not is_strong, "revision": at, "keys_only": not with_values}
+        response = await self._range({"key": first, "range_end": stop, **options}, limit, is_strong)
+        cells = [*map(decode_cell, response.get("kvs", ()))]
+        revision = at or response_revision(response)
+        if response.get("more"):
             following = cells[-1].key + b"\0"
             stride = 1
-            if int(answer["count"]) > WALK_KEYS_MAX:
+            if int(response["count"]) > WALK_KEYS_MAX:
                 common = os.path.commonprefix([cells[0].key, following])  # noqa: RUF071 - byte by byte is meant
                 depth = max(depth + 1, (depth + len(common)) // 2)
         elif stop == end:
@@ -151,11 +151,11 @@ class Etcd:
             following = stop
             depth = max(0, depth - stride)
             stride = 1 if cells else 2 * stride
-        self._widths[following] = depth, stride
+        self._scan_depths[following] = depth, stride
         if cells:  # a page that is full here goes on behind its last key
-            self._widths[cells[-1].key + b"\0"] = depth, stride
-        while len(self._widths) > SCANS_MAX:
-            del self._widths[next(iter(self._widths))]
+            self._scan_depths[cells[-1].key + b"\0"] = depth, stride
+        while len(self._scan_depths) > SCANS_MAX:
+            del self._scan_depths[next(iter(self._scan_depths))]
         return Found(cells, revision, following)
 
     async def _range(self, request: Mapping[str, object], limit: int, is_strong: bool) -> Any:
@@ -173,14 +173,14 @@ class Etcd:
         compare = [{"key": key, "target": "MOD", "mod_revision": revision} for key, revision in expected.items()]
         before = self._revision
         try:
-            answer = await self._call("kv/txn", {"compare": compare, "success": [*map(operation_of, writes)]})
+            response = await self._call("kv/txn", {"compare": compare, "success": [*map(encode_write, writes)]})
         except LeaseEnded:
             return None
         except errors.DiskFull as full:  # etcd says so of the write that has just filled it, too
             if await self._is_unchanged(writes[-1].key, before):
                 raise
             raise errors.OutcomeUnknown("it is full") from full
-        return revision_of(answer) if answer.get("succeeded") else None
+        return response_revision(response) if response.get("succeeded") else None
 
     async def _is_unchanged(self, key: bytes, since: int) -> bool:
         with suppress(errors.KvstoreError):
@@ -194,10 +194,12 @@ class Etcd:
         token = self._token
         request = {"create_request": {**span, "start_revision": after, "prev_kv": True, "fragment": True}}
         try:
-            async with self._asking(member), AsyncExitStack() as stack:
-                answer = await self._alive(member, stack.enter_async_context(self._post(member, "watch", request)))
+            async with self._handling_errors(member), AsyncExitStack() as stack:
+                response = await self._while_alive(
+                    member, stack.enter_async_context(self._post(member, "watch", request))
+                )
                 decoder = WatchDecoder()
-                while (chunk := await self._next_chunk(member, answer)) != b"":
+                while (chunk := await self._next_chunk(member, response)) != b"":
                     changes = decoder.feed(chunk) if chunk else []
                     if changes or chunk is None or decoder.is_idle:
                         yield [change for change in changes if change.revision > after]
@@ -209,17 +211,17 @@ class Etcd:
             # A range request after a new login needs the same permission, so it fails only if that is really missing.
             self._token = None if self._token == token else self._token
             try:
-                await self._alive(member, self.ready())
-                await self._alive(member, self._range({**span, "keys_only": True}, 1, is_strong=True))
+                await self._while_alive(member, self.ready())
+                await self._while_alive(member, self._range({**span, "keys_only": True}, 1, is_strong=True))
             except TimeoutError:
-                self._turn_from(member)
+                self._fail_over_from(member)
             raise LoginEnded(refusal.detail) from None
 
-    async def _next_chunk(self, member: str, answer: aiohttp.ClientResponse) -> bytes | None:
+    async def _next_chunk(self, member: str, response: aiohttp.ClientResponse) -> bytes | None:
         """Return the next bytes of a stream, b"" at its end, or None if the member is alive but has sent nothing."""
         with suppress(TimeoutError):
-            async with asyncio.timeout(QUIET_S):
-                return await answer.content.readany()
+            async with asyncio.timeout(WATCH_IDLE_S):
+                return await response.content.readany()
         await self._require_alive(member)
         return None
 
@@ -227,8 +229,8 @@ class Etcd:
 
     async def lease(self, ttl_s: float) -> Lease:
         """Of whole seconds, and one and a half election timeouts at least."""
-        answer = await self._call("lease/grant", {"TTL": math.ceil(ttl_s)})
-        return Lease(int(answer["ID"]), int(answer["TTL"]))
+        response = await self._call("lease/grant", {"TTL": math.ceil(ttl_s)})
+        return Lease(int(response["ID"]), int(response["TTL"]))
 
     async def renew(self, lease: int) -> bool:
         """A stream of one request."""
@@ -241,8 +243,8 @@ class Etcd:
 
     async def left_s(self, lease: int) -> float:
         """In whole seconds, rounded down. A leader that has not taken the leases over yet says "for ever"."""
-        answer = await self._call("lease/timetolive", {"ID": str(lease)})
-        return max(0.0, min(float(answer.get("TTL", 0)), float(answer.get("grantedTTL", 0))))
+        response = await self._call("lease/timetolive", {"ID": str(lease)})
+        return max(0.0, min(float(response.get("TTL", 0)), float(response.get("grantedTTL", 0))))
 
     # -- members ---------------------------------------------------------------------------------------------------
 
@@ -250,14 +252,14 @@ class Etcd:
         member = self._members[0]
         sent_ms = wall_ms()
         try:
-            async with self._asking(member), self._post(member, path, request, needs_leader) as answer:
-                date = answer.headers.get("Date", "")
+            async with self._handling_errors(member), self._post(member, path, request, needs_leader) as response:
+                date = response.headers.get("Date", "")
                 self.clock_offset_ms = corrected_offset_ms(self.clock_offset_ms, date, sent_ms)
-                result = result_of(await answer.read())
+                result = decode_response(await response.read())
         except asyncio.CancelledError:
-            self._turn_from(member)
+            self._fail_over_from(member)
             raise
-        self._revision = max(self._revision, revision_of(result))
+        self._revision = max(self._revision, response_revision(result))
         return result
 
     def _post(
@@ -272,7 +274,7 @@ class Etcd:
         return self._http.request(member, "POST", f"/v3/{path}", aiohttp.ClientTimeout(), headers, body, False)
 
     @asynccontextmanager
-    async def _asking(self, member: str) -> AsyncIterator[None]:
+    async def _handling_errors(self, member: str) -> AsyncIterator[None]:
         """Says what a failure means for the data, and sees to it that the next try goes better."""
         token = self._token
         try:
@@ -281,57 +283,57 @@ class Etcd:
             self._token = None if self._token == token else self._token
             raise
         except errors.NotAllowed as refusal:
-            if token or not self._login()[0] or "user name is empty" not in refusal.detail:
+            if token or not self._user_and_password()[0] or "user name is empty" not in refusal.detail:
                 raise
             self._token = self._token or None  # it was sent between two logins, or before etcd asked for any
             raise LoginEnded(refusal.detail) from None
         except (errors.Unavailable, errors.OutcomeUnknown):
-            self._turn_from(member)
+            self._fail_over_from(member)
             raise
         except errors.NoNodeReachable as fault:
-            self._turn_from(member)
+            self._fail_over_from(member)
             raise errors.Unavailable(f"{member} is out of reach ({fault}); nothing was sent. Try again.") from fault
         except (aiohttp.ClientError, OSError) as error:
-            self._turn_from(member)
+            self._fail_over_from(member)
             raise errors.OutcomeUnknown(f"the answer of {member} broke off") from error
 
-    def _turn_from(self, member: str) -> None:
+    def _fail_over_from(self, member: str) -> None:
         if self._members[0] == member:
             self._members = [*self._members[1:], member]
             self._is_chosen = False
 
-    async def _choose(self) -> None:
-        async def greeted(place: int, member: str) -> tuple[str, errors.KvstoreError | None]:
-            await asyncio.sleep(place * HEAD_START_S)
-            return member, await self._fault_of(member)
+    async def _choose_member(self) -> None:
+        async def greeted(index: int, member: str) -> tuple[str, errors.KvstoreError | None]:
+            await asyncio.sleep(index * HEAD_START_S)
+            return member, await self._probe(member)
 
-        greetings = [asyncio.ensure_future(greeted(*one)) for one in enumerate(self._members)]
-        faults = {}
+        probes = [asyncio.ensure_future(greeted(*one)) for one in enumerate(self._members)]
+        failures = {}
         try:
-            for greeting in asyncio.as_completed(greetings):
-                member, fault = await greeting
-                if fault is None:
+            for probe in asyncio.as_completed(probes):
+                member, error = await probe
+                if error is None:
                     self._members.sort(key=lambda one: one != member)
                     self._is_chosen = True
                     return
-                faults[member] = fault
+                failures[member] = error
         finally:
-            for task in greetings:
+            for task in probes:
                 task.cancel()
-        raise _unreachable(faults)
+        raise _unreachable_error(failures)
 
-    async def _fault_of(self, member: str) -> errors.KvstoreError | None:
+    async def _probe(self, member: str) -> errors.KvstoreError | None:
         try:
-            answer = await self._http.ask(member, "GET", "/version", GREETING_S, with_token=False)
-        except errors.KvstoreError as fault:
-            return fault
-        return None if b"etcdserver" in answer.body else errors.NoNodeReachable("what answers there is no etcd")
+            response = await self._http.ask(member, "GET", "/version", PROBE_TIMEOUT_S, with_token=False)
+        except errors.KvstoreError as error:
+            return error
+        return None if b"etcdserver" in response.body else errors.NoNodeReachable("what answers there is no etcd")
 
-    async def _alive(self, member: str, work: Awaitable[T]) -> T:
+    async def _while_alive(self, member: str, work: Awaitable[T]) -> T:
         """Waits for as long as the member shows signs of life. Raises TimeoutError."""
         task = asyncio.ensure_future(work)
         try:
-            while not (await asyncio.wait([task], timeout=QUIET_S))[0]:
+            while not (await asyncio.wait([task], timeout=WATCH_IDLE_S))[0]:
                 await self._require_alive(member)
             return task.result()
         finally:
@@ -339,11 +341,11 @@ class Etcd:
                 task.exception()  # it is heard of, also where the member was given up first
 
     async def _require_alive(self, member: str) -> None:
-        async with asyncio.timeout(QUIET_S):
-            if await self._fault_of(member):
+        async with asyncio.timeout(WATCH_IDLE_S):
+            if await self._probe(member):
                 raise TimeoutError
 
-    def _login(self) -> tuple[str, str]:
+    def _user_and_password(self) -> tuple[str, str]:
         user, _, password = os.environ.get("ETCDCTL_USER", "").partition(":")
         if self._address.user:
             user = self._address.user
@@ -352,19 +354,20 @@ class Etcd:
 
     async def _log_in(self) -> str:
         """The token; empty where there is no user, or etcd asks for none."""
-        user, password = self._login()
+        user, password = self._user_and_password()
         with suppress(errors.Unsupported):
             if user:
                 return str((await self._call("auth/authenticate", {"name": user, "password": password}))["token"])
         return ""
 
 
-def _unreachable(faults: Mapping[str, errors.KvstoreError]) -> errors.NoNodeReachable:
-    why = "; ".join(f"{member}: {fault}" for member, fault in faults.items())
-    for of_nodes, of_etcd in _ADVICE.items():
-        why = why.replace(of_nodes, of_etcd)
+def _unreachable_error(failures: Mapping[str, errors.KvstoreError]) -> errors.NoNodeReachable:
+    reasons = "; ".join(f"{member}: {error}" for member, error in failures.items())
+    for node_advice, etcd_advice in _ADVICE.items():
+        reasons = reasons.replace(node_advice, etcd_advice)
     return errors.NoNodeReachable(
-        f"No member of etcd could be asked, and nothing was sent ({why}). See whether they run, and whether with TLS.",
-        is_lasting=all(fault.fields.get("is_lasting") for fault in faults.values()),
-        **(combined_problem_fields(faults.values()) or {"connection_problem": PROTOCOL}),
+        f"Cannot connect to any etcd member ({reasons}). Nothing was sent. "
+        "Check that etcd is running, and that the address says whether it uses TLS.",
+        is_lasting=all(error.fields.get("is_lasting") for error in failures.values()),
+        **(combined_problem_fields(failures.values()) or {"connection_problem": PROTOCOL}),
     )

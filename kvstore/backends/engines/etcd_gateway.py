@@ -32,9 +32,9 @@ class MessageTooLarge(errors.TooLarge):
     """gRPC refused a request or a response. Up to 3.4.16, etcd's gateway accepts no response above 4 MiB."""
 
 
-_LOG_IN = "Write etcd://USER:PASSWORD@HOST, or set ETCDCTL_USER to USER:PASSWORD."
-_TOO_LONG = errors.TooLarge, "Send less at once, or raise etcd's --max-request-bytes."
-_REFUSALS: dict[str, tuple[type[errors.NotApplied], str]] = {
+_LOGIN_ADVICE = "Write etcd://USER:PASSWORD@HOST, or set ETCDCTL_USER to USER:PASSWORD."
+_REQUEST_TOO_LARGE = errors.TooLarge, "Send less at once, or raise etcd's --max-request-bytes."
+_NOT_APPLIED_ERRORS: dict[str, tuple[type[errors.NotApplied], str]] = {
     "no leader": (errors.QuorumUnavailable, "A majority of its members must run, and reach each other."),
     "too many requests": (errors.Overloaded, "Try again later."),
     "future revision": (errors.Unavailable, "Try again."),
@@ -42,14 +42,14 @@ _REFUSALS: dict[str, tuple[type[errors.NotApplied], str]] = {
     "has been compacted": (Compacted, "Try again."),
     "lease not found": (LeaseEnded, "Try again."),
     "too many operations": (errors.TooLarge, "Name fewer keys, or raise etcd's --max-txn-ops."),
-    "request is too large": _TOO_LONG,
+    "request is too large": _REQUEST_TOO_LARGE,
     "vs. 4194304)": (MessageTooLarge, "Send less at once. To read a value above 4 MiB, use etcd 3.4.17 or later."),
-    "larger than max": _TOO_LONG,
+    "larger than max": _REQUEST_TOO_LARGE,
     "space exceeded": (errors.DiskFull, "It is at its --quota-backend-bytes: compact, defragment, disarm the alarm."),
     "invalid auth token": (LoginEnded, "Try again."),
     "revision of auth store is old": (LoginEnded, "Try again."),
-    "authentication failed": (errors.NotAllowed, _LOG_IN),
-    "user name is empty": (errors.NotAllowed, _LOG_IN),
+    "authentication failed": (errors.NotAllowed, _LOGIN_ADVICE),
+    "user name is empty": (errors.NotAllowed, _LOGIN_ADVICE),
     "authentication is not enabled": (errors.Unsupported, "Leave the user out."),
     "permission denied": (errors.NotAllowed, "The user needs rights to its keys, and readwrite below __kvstore/."),
     "CommonName of client": (errors.NotAllowed, "Use a client certificate without a common name."),
@@ -58,36 +58,36 @@ _REFUSALS: dict[str, tuple[type[errors.NotApplied], str]] = {
 """By etcd's words, all that surely was not applied. Anything else leaves the outcome open."""
 
 
-def result_of(body: bytes | bytearray) -> Any:
+def decode_response(body: bytes | bytearray) -> Any:
     """Decode a response, or one line of a stream. Raises KvstoreError if it reports an error."""
     with suppress(msgspec.DecodeError):
         match msgspec.json.decode(body):
             case {"result": result} | ({"header": _} as result):
                 return result
-            case {"message": str(words)} | {"error": {"message": str(words)}}:
-                raise _error(words)
+            case {"message": str(message)} | {"error": {"message": str(message)}}:
+                raise _error(message)
     raise _error(body[:200].decode(errors="replace").strip())
 
 
-def _error(words: str) -> errors.KvstoreError:
-    for sign, (kind, advice) in _REFUSALS.items():
-        if sign in words:
-            detail = f'etcd says "{words.rpartition("etcdserver: ")[2]}"; nothing was changed. {advice}'
-            return kind(detail, code="unauthenticated" if advice == _LOG_IN else None)
-    return errors.OutcomeUnknown(words)
+def _error(message: str) -> errors.KvstoreError:
+    for fragment, (kind, advice) in _NOT_APPLIED_ERRORS.items():
+        if fragment in message:
+            detail = f'etcd says "{message.rpartition("etcdserver: ")[2]}"; nothing was changed. {advice}'
+            return kind(detail, code="unauthenticated" if advice == _LOGIN_ADVICE else None)
+    return errors.OutcomeUnknown(message)
 
 
-def revision_of(answer: Any) -> int:
+def response_revision(response: Any) -> int:
     """Return the revision in the header of a response."""
-    return int(answer["header"].get("revision", 0))
+    return int(response["header"].get("revision", 0))
 
 
-def cell_of(kv: Any) -> Cell:
+def decode_cell(kv: Any) -> Cell:
     """Decode a key-value pair."""
     return Cell(b64decode(kv["key"]), b64decode(kv.get("value", "")), int(kv["mod_revision"]), int(kv.get("lease", 0)))
 
 
-def operation_of(write: Write) -> object:
+def encode_write(write: Write) -> object:
     """Encode a write as an operation of a transaction."""
     if write.value is None:
         return {"request_delete_range": {"key": write.key}}
@@ -115,7 +115,7 @@ class WatchDecoder:
         *lines, self._unread = self._unread.split(b"\n")
         changes = self._incomplete
         is_fragment = False
-        for result in map(result_of, lines):
+        for result in map(decode_response, lines):
             changes += _changes(result)
             is_fragment = result.get("fragment", False)
         open_revision = changes[-1].revision if is_fragment and changes else 0
@@ -124,7 +124,7 @@ class WatchDecoder:
 
     def finish(self) -> NoReturn:
         """Raise the error with which the stream has ended."""
-        result_of(self._unread)
+        decode_response(self._unread)
         raise errors.OutcomeUnknown("the watch was ended")
 
 
@@ -132,8 +132,8 @@ def _changes(result: Any) -> Iterator[Change]:
     if result.get("canceled"):
         raise _error("it has been compacted" if "compact_revision" in result else result.get("cancel_reason", ""))
     for event in result.get("events", ()):
-        key, value, revision, lease = cell_of(event["kv"])
-        before = cell_of(event["prev_kv"]) if "prev_kv" in event else None
+        key, value, revision, lease = decode_cell(event["kv"])
+        before = decode_cell(event["prev_kv"]) if "prev_kv" in event else None
         if event.get("type") == "DELETE":
             yield Change(key, None, revision, before)
         else:

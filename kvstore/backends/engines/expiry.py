@@ -17,9 +17,9 @@ from typing import Literal
 
 from kvstore.api.limits import LIST_LIMIT_MAX
 from kvstore.backends.engines import layout
-from kvstore.backends.engines.calls import Call, each
+from kvstore.backends.engines.calls import EngineCall, map_concurrently
 from kvstore.backends.engines.engine import Cell, Change, Compacted, LeasedPut, Write
-from kvstore.backends.engines.layout import DELETED, EXPIRED, NOTE, Note
+from kvstore.backends.engines.layout import DELETED, EXPIRED, METADATA, ValueMetadata
 from kvstore.backends.events import Event
 from kvstore.errors import DiskFull, NotAllowed, TooLarge
 from kvstore.storage.ballot import version_text
@@ -31,21 +31,21 @@ TRACKED_MAX = 10_000
 POLL_S = 0.5
 SCAN_S = 0.1
 """A watch looks for overdue values at most every POLL_S, and each time spends about SCAN_S on an unfinished scan."""
-_Notes = dict[tuple[bytes, int], Cell]
+_MetadataCells = dict[tuple[bytes, int], Cell]
 """Notes by the key and the revision of their value."""
 
 
-def is_expired(cell: Cell, notes: Mapping[bytes, Cell], now_ms: int) -> bool:
+def is_expired(cell: Cell, metadata_cells: Mapping[bytes, Cell], now_ms: int) -> bool:
     """Return whether the value is past its expiry time. Values that other programs wrote have no such time."""
-    return 0 < layout.note_of(cell, notes).expires_at_ms <= now_ms
+    return 0 < layout.value_metadata(cell, metadata_cells).expires_at_ms <= now_ms
 
 
-async def delete_expired(call: Call, cells: Sequence[Cell]) -> bool:
+async def delete_expired(call: EngineCall, cells: Sequence[Cell]) -> bool:
     """Delete expired values unless they have changed. Return False if the engine does not allow the deletion."""
-    writes = [Write(prefix + cell.key, None) for cell in cells for prefix in (b"", NOTE)]
+    writes = [Write(prefix + cell.key, None) for cell in cells for prefix in (b"", METADATA)]
     expected = {cell.key: cell.revision for cell in cells}
     try:
-        await call.ask(call.engine.commit, expected, [*writes, Write(DELETED, EXPIRED)])
+        await call.retry(call.engine.commit, expected, [*writes, Write(DELETED, EXPIRED)])
     except TooLarge:
         half = len(cells) // 2
         return half > 0 and await delete_expired(call, cells[:half]) and await delete_expired(call, cells[half:])
@@ -57,11 +57,11 @@ async def delete_expired(call: Call, cells: Sequence[Cell]) -> bool:
 class ExpiryTracker:
     """Finds the values under a watched prefix that have expired but are still stored. It only reads."""
 
-    def __init__(self, call: Call, prefix: bytes, began_at: int) -> None:
+    def __init__(self, call: EngineCall, prefix: bytes, start_revision: int) -> None:
         """`began_at` is the engine's revision when the watch began. Changes up to it are replayed history."""
         self._call = call
-        self._began_at = began_at
-        self._first, self._end = layout.span(NOTE + prefix)
+        self._start_revision = start_revision
+        self._first, self._end = layout.key_range(METADATA + prefix)
         self._scan_from: bytes | None = self._first
         self._rescan_at_ms = inf
         self._next_poll_s = 0.0
@@ -77,8 +77,8 @@ class ExpiryTracker:
         An expiry that was reported before the engine deleted the key is not reported again.
         """
         puts = [change for change in changes if isinstance(change, LeasedPut)]
-        stored = await self._read_notes({put.key for put in puts}, 0) if puts else {}
-        notes = stored | await self._read_replaced_notes(puts, stored)
+        stored = await self._read_metadata({put.key for put in puts}, 0) if puts else {}
+        metadata_cells = stored | await self._read_replaced_metadata(puts, stored)
         now_ms = self._call.now_ms()
         kinds: dict[tuple[str, str, str], Literal["expire"] | None] = {}
         for key, value, revision, before in changes:
@@ -86,7 +86,7 @@ class ExpiryTracker:
             reported = self._reported.pop(key, None)
             if value is None and before is not None and before.revision == reported:
                 kinds[key.decode(), "expire", version_text(reported)] = None
-            elif (note := notes.get((key, revision))) and 0 < self._track(note) <= now_ms:
+            elif (metadata_cell := metadata_cells.get((key, revision))) and 0 < self._track(metadata_cell) <= now_ms:
                 is_stored = (key, revision) in stored
                 kinds[key.decode(), "put", version_text(revision)] = "expire" if is_stored else None
                 if is_stored:
@@ -111,7 +111,9 @@ class ExpiryTracker:
         await self._scan(due_ms)
         due = {key: at for key, (end_ms, at) in self._pending.items() if end_ms <= due_ms and at <= position}
         # The watch may be behind: a value that was given a new TTL in time has another revision by now.
-        stored = await each(lambda key: call.ask(self._revision_of, key), islice(due, LIST_LIMIT_MAX))
+        stored = await map_concurrently(
+            lambda key: call.retry(self._current_revision, key), islice(due, LIST_LIMIT_MAX)
+        )
         for key in stored:
             del self._pending[key]
         expired = {key: revision for key, revision in sorted(stored.items()) if revision == due[key]}
@@ -119,7 +121,7 @@ class ExpiryTracker:
         self._next_poll_s = time.monotonic() + POLL_S
         return [Event(key.decode(), "expire", version_text(at), None, event_id) for key, at in expired.items()]
 
-    async def _revision_of(self, key: bytes) -> int:
+    async def _current_revision(self, key: bytes) -> int:
         found = await self._call.engine.scan(key, key + b"\0", 1, with_values=False)
         return found.cells[0].revision if found.cells else 0
 
@@ -131,21 +133,21 @@ class ExpiryTracker:
         stop_s = time.monotonic() + SCAN_S
         while self._scan_from is not None and time.monotonic() < stop_s:
             try:
-                found = await call.ask(call.engine.scan, self._scan_from, self._end, LIST_LIMIT_MAX)
+                found = await call.retry(call.engine.scan, self._scan_from, self._end, LIST_LIMIT_MAX)
             except NotAllowed:  # This user may not read notes, so only the leases end its values.
                 self._scan_from = None
                 return
-            for note in found.cells:
-                if layout.is_shown(note.key.removeprefix(NOTE)):
-                    self._track(note)
+            for metadata_cell in found.cells:
+                if layout.is_visible(metadata_cell.key.removeprefix(METADATA)):
+                    self._track(metadata_cell)
             self._scan_from = found.next
 
-    def _track(self, note: Cell) -> int:
+    def _track(self, metadata_cell: Cell) -> int:
         """Remember the expiry time in this note and return it. 0 means that the value does not expire."""
-        key = note.key.removeprefix(NOTE)
-        end_ms = layout.decoded(note, Note).expires_at_ms
-        if 0 < end_ms < self._rescan_at_ms and self._reported.get(key) != note.revision:
-            self._pending[key] = end_ms, note.revision
+        key = metadata_cell.key.removeprefix(METADATA)
+        end_ms = layout.decode(metadata_cell, ValueMetadata).expires_at_ms
+        if 0 < end_ms < self._rescan_at_ms and self._reported.get(key) != metadata_cell.revision:
+            self._pending[key] = end_ms, metadata_cell.revision
             if len(self._pending) > 2 * TRACKED_MAX:
                 *kept, (_, (first_dropped_ms, _)) = heapq.nsmallest(
                     TRACKED_MAX + 1, self._pending.items(), key=lambda item: item[1]
@@ -154,24 +156,31 @@ class ExpiryTracker:
                 self._rescan_at_ms = min(self._rescan_at_ms, first_dropped_ms)
         return end_ms
 
-    async def _read_replaced_notes(self, puts: Sequence[Change], stored: _Notes) -> _Notes:
+    async def _read_replaced_metadata(self, puts: Sequence[Change], stored: _MetadataCells) -> _MetadataCells:
         """Read the notes of replayed puts whose values have been replaced or deleted since.
 
         Live changes are not worth a read each, because the event that replaced the value follows immediately.
         """
         replaced: defaultdict[int, list[bytes]] = defaultdict(list)
         for put in puts:
-            if put.revision <= self._began_at and (put.key, put.revision) not in stored:
+            if put.revision <= self._start_revision and (put.key, put.revision) not in stored:
                 replaced[put.revision].append(put.key)
-        found = await each(lambda at: self._read_notes(replaced[at], at), replaced)
-        return {place: note for notes in found.values() for place, note in notes.items()}
+        found = await map_concurrently(lambda at: self._read_metadata(replaced[at], at), replaced)
+        return {
+            key_and_revision: metadata_cell
+            for metadata_cells in found.values()
+            for key_and_revision, metadata_cell in metadata_cells.items()
+        }
 
-    async def _read_notes(self, keys: Iterable[bytes], at: int) -> _Notes:
+    async def _read_metadata(self, keys: Iterable[bytes], at: int) -> _MetadataCells:
         async def read() -> list[Cell]:
             # The member that sent the changes has applied them, so the read needs no quorum.
             with suppress(Compacted, NotAllowed):
-                return (await self._call.engine.read(wanted, is_strong=False, at=at)).cells
+                return (await self._call.engine.read(metadata_keys, is_strong=False, at=at)).cells
             return []
 
-        wanted = [NOTE + key for key in keys]
-        return {(note.key.removeprefix(NOTE), note.revision): note for note in await self._call.ask(read)}
+        metadata_keys = [METADATA + key for key in keys]
+        return {
+            (metadata_cell.key.removeprefix(METADATA), metadata_cell.revision): metadata_cell
+            for metadata_cell in await self._call.retry(read)
+        }

@@ -22,7 +22,9 @@ from kvstore.errors import BadRequest, NotApplied, Unsupported
 T = TypeVar("T")
 
 RESERVED = b"__kvstore/"
-NOTE, FENCES, LOCK, VOTE, ONCE = (RESERVED + part for part in (b"note/", b"fences/", b"lock/", b"vote/", b"once/"))
+METADATA, FENCES, LOCK, VOTE, IDEMPOTENCY = (
+    RESERVED + part for part in (b"note/", b"fences/", b"lock/", b"vote/", b"once/")
+)
 DELETED = RESERVED + b"deleted"
 """Written with each deletion of ours, which tells it from an expiry."""
 EXPIRED = b'"expired"'
@@ -31,25 +33,27 @@ FORMAT = RESERVED + b"format"
 """Holds the version of this layout."""
 
 
-class Note(msgspec.Struct, frozen=True, omit_defaults=True):
+class ValueMetadata(msgspec.Struct, frozen=True, omit_defaults=True):
     """What an engine does not keep of a value."""
 
     content_type: str = DEFAULT_CONTENT_TYPE
     expires_at_ms: int = 0
 
 
-NO_NOTE = Note()
+NO_METADATA = ValueMetadata()
 
 
-def note_of(cell: Cell, beside: Mapping[bytes, Cell]) -> Note:
+def value_metadata(cell: Cell, other_cells: Mapping[bytes, Cell]) -> ValueMetadata:
     """beside: other cells of the same revision, by key."""
-    note = beside.get(NOTE + cell.key)
-    return decoded(note, Note) if note is not None and note.revision == cell.revision else NO_NOTE
+    metadata = other_cells.get(METADATA + cell.key)
+    return (
+        decode(metadata, ValueMetadata) if metadata is not None and metadata.revision == cell.revision else NO_METADATA
+    )
 
 
-def span(prefix: bytes) -> tuple[bytes, bytes]:
+def key_range(prefix: bytes) -> tuple[bytes, bytes]:
     """The first key with this prefix, and the first behind all of them."""
-    return prefix or b"\x01", local_ops.end_of(prefix) or b"\xff"
+    return prefix or b"\x01", local_ops.prefix_end(prefix) or b"\xff"
 
 
 def lock_prefix(prefix: str) -> bytes:
@@ -62,24 +66,24 @@ def lock_key(name: str, token_digest: bytes = b"") -> bytes:
     return lock_prefix(name) + b"#" + token_digest.hex().encode()
 
 
-def name_of_lock(cell: Cell) -> str:
+def lock_name(cell: Cell) -> str:
     """The way back."""
     return unquote(cell.key.removeprefix(LOCK).partition(b"#")[0])
 
 
-def digest(said: bytes) -> str:
+def digest(data: bytes) -> str:
     """Of an idempotency key, or of all that a call means."""
-    return blake2b(said, digest_size=16).hexdigest()
+    return blake2b(data, digest_size=16).hexdigest()
 
 
-def check(key: bytes) -> None:
+def check_not_reserved(key: bytes) -> None:
     """Of an application's key. Raises Unsupported."""
     if key.startswith(RESERVED):
         detail = f"On an engine, keys below {RESERVED.decode()} are reserved; nothing was done. Choose another key."
         raise Unsupported(detail, feature="reserved-prefix")
 
 
-def is_shown(key: bytes) -> bool:
+def is_visible(key: bytes) -> bool:
     """Whether listings and watches have it: not ours, nor another program's that no call could name."""
     try:
         return not validation.key(key).startswith(RESERVED)
@@ -87,10 +91,10 @@ def is_shown(key: bytes) -> bool:
         return False
 
 
-def decoded(cell: Cell, kind: type[T]) -> T:
+def decode(cell: Cell, kind: type[T]) -> T:
     """One of ours. Raises NotApplied."""
     try:
         return msgspec.json.decode(cell.value, type=kind)
-    except msgspec.DecodeError as fault:
-        detail = f"Another program has written {cell.key.decode(errors='replace')} ({fault}). Restore or delete it."
+    except msgspec.DecodeError as error:
+        detail = f"Another program has written {cell.key.decode(errors='replace')} ({error}). Restore or delete it."
         raise NotApplied(detail, code="damaged") from None

@@ -20,7 +20,7 @@ RECHECK_S = 60.0
 """A running client reads the version again after this time, in case a newer release has migrated the store."""
 
 
-class _Stored(msgspec.Struct):
+class _StoredVersion(msgspec.Struct):
     version: int
 
 
@@ -42,7 +42,7 @@ class LayoutVersion:
         with suppress(NotAllowed):
             cells = (await engine.read([layout.FORMAT], is_strong=False)).cells  # This works without a quorum.
             self._is_missing = not cells
-            if cells and (version := layout.decoded(cells[0], _Stored).version) != VERSION:
+            if cells and (version := layout.decode(cells[0], _StoredVersion).version) != VERSION:
                 raise Unsupported(
                     f"The keys in this store have layout version {version} (see {layout.FORMAT.decode()}), but this "
                     f"release of kvstore supports only version {VERSION}; nothing was done. Upgrade kvstore.",
@@ -60,4 +60,6 @@ class LayoutVersion:
         self._is_missing = False
         with suppress(KvstoreError, TimeoutError):
             async with asyncio.timeout(timeout_s):
-                await engine.commit({layout.FORMAT: 0}, [Write(layout.FORMAT, msgspec.json.encode(_Stored(VERSION)))])
+                await engine.commit(
+                    {layout.FORMAT: 0}, [Write(layout.FORMAT, msgspec.json.encode(_StoredVersion(VERSION)))]
+                )

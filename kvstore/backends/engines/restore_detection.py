@@ -14,11 +14,11 @@ from typing import Any, NamedTuple
 
 from kvstore.api.limits import LIST_LIMIT_MAX
 from kvstore.backends.engines import layout
-from kvstore.backends.engines.calls import Call
+from kvstore.backends.engines.calls import EngineCall
 from kvstore.backends.engines.engine import Change, Compacted, Found
 
 
-class Fingerprint(NamedTuple):
+class PrefixFingerprint(NamedTuple):
     """The state of a prefix at one revision. Each hash is the XOR of one hash per key."""
 
     revision: int
@@ -30,7 +30,7 @@ class Fingerprint(NamedTuple):
         """Both hashes as 16 hexadecimal digits."""
         return f"{self.keys_hash ^ self.values_hash:016x}"
 
-    def after(self, revision: int, changes: Iterable[Change]) -> Fingerprint:
+    def after(self, revision: int, changes: Iterable[Change]) -> PrefixFingerprint:
         """Return the fingerprint after all changes of one revision. A revision that is already included is ignored."""
         if revision <= self.revision:
             return self
@@ -42,41 +42,43 @@ class Fingerprint(NamedTuple):
             if value is not None:
                 keys_hash ^= _key_hash(key, revision)
                 values_hash ^= _value_hash(key, value)
-        return Fingerprint(revision, keys_hash, values_hash)
+        return PrefixFingerprint(revision, keys_hash, values_hash)
 
 
-async def read_fingerprint(call: Call, prefix: bytes, revision: int) -> Fingerprint:
+async def read_fingerprint(call: EngineCall, prefix: bytes, revision: int) -> PrefixFingerprint:
     """Compute the fingerprint from the engine's keys. Each request gets the call's full timeout. Raises Compacted."""
-    first, end = layout.span(prefix)
-    reserved, after_reserved = layout.span(layout.RESERVED)
+    first, end = layout.key_range(prefix)
+    reserved, after_reserved = layout.key_range(layout.RESERVED)
     keys_hash = values_hash = 0
     for low, high in ((first, min(end, reserved)), (max(first, after_reserved), end)):
         start: bytes | None = low
         while start is not None and start < high:
-            call.begin()
+            call.reset_deadline()
             found = await _read_history(
                 call, call.engine.scan, start, high, LIST_LIMIT_MAX, at=revision, with_values=False
             )
-            cells = [cell for cell in found.cells if layout.is_shown(cell.key)]
+            cells = [cell for cell in found.cells if layout.is_visible(cell.key)]
             start = found.next
             for cell in cells:
                 keys_hash ^= _key_hash(cell.key, cell.revision)
             if newest := [cell.key for cell in cells if cell.revision == revision]:
                 for cell in (await _read_history(call, call.engine.read, newest, at=revision)).cells:
                     values_hash ^= _value_hash(cell.key, cell.value)
-    return Fingerprint(revision, keys_hash, values_hash)
+    return PrefixFingerprint(revision, keys_hash, values_hash)
 
 
-async def _read_history(call: Call, read: Callable[..., Awaitable[Found]], *arguments: Any, **named: Any) -> Found:
+async def _read_history(
+    call: EngineCall, read: Callable[..., Awaitable[Found]], *arguments: Any, **keywords: Any
+) -> Found:
     """Read at a fixed revision. A compacted revision never comes back, so that error is not retried."""
 
     async def attempt() -> Found:
         try:
-            return await read(*arguments, **named)
+            return await read(*arguments, **keywords)
         except Compacted as error:
             raise Compacted(error.detail, is_lasting=True) from None
 
-    return await call.ask(attempt)
+    return await call.retry(attempt)
 
 
 def _key_hash(key: bytes, revision: int) -> int:

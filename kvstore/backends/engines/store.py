@@ -21,19 +21,19 @@ from kvstore.api.idempotency.fingerprints import Fingerprints
 from kvstore.backends import local_ops
 from kvstore.backends.credentials import Credentials
 from kvstore.backends.engines import layout, locks, watch
-from kvstore.backends.engines.address import engine_at
-from kvstore.backends.engines.batches import Batch
-from kvstore.backends.engines.calls import Call, contended
+from kvstore.backends.engines.address import resolve_engine
+from kvstore.backends.engines.batches import EngineBatch
+from kvstore.backends.engines.calls import EngineCall, contention_error
 from kvstore.backends.engines.engine import Engine, Write
-from kvstore.backends.engines.idempotency import Mark
+from kvstore.backends.engines.idempotency import IdempotencyRecord
 from kvstore.backends.engines.layout_version import LayoutVersion
-from kvstore.backends.engines.leases import Leases
-from kvstore.backends.engines.reads import Listing, wall_ms
-from kvstore.backends.engines.transactions import Transaction, at_revision, is_blind, may_change
-from kvstore.backends.events import News
-from kvstore.backends.local_ops import Planned
-from kvstore.backends.store import CallOptions, Part, Results
-from kvstore.backends.version_filter import Wanted, note_in_session
+from kvstore.backends.engines.leases import LeaseCache
+from kvstore.backends.engines.reads import PageScanner, wall_ms
+from kvstore.backends.engines.transactions import OptimisticTransaction, is_blind, may_change, with_commit_version
+from kvstore.backends.events import EventBatch
+from kvstore.backends.local_ops import ValidatedOp
+from kvstore.backends.store import BatchResults, CallOptions, PageCount
+from kvstore.backends.version_filter import VersionFilter, record_in_session
 from kvstore.cluster.model import operations as edits
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.locks import vote
@@ -52,7 +52,7 @@ class EngineStore:
     ) -> None:
         """idempotent: whether every write bears a mark (marks.py). is_patient: see Call. Raises ValueError."""
         self._made_of = address, credentials, timeout_s, idempotent, is_patient
-        self._make, self._address = engine_at(address, credentials)
+        self._make, self._address = resolve_engine(address, credentials)
         self.timeout_s = timeout_s
         self._idempotent = idempotent
         self._is_patient = is_patient
@@ -64,7 +64,7 @@ class EngineStore:
 
     async def open(self) -> None:
         """Nothing is sent before the first call."""
-        self._engine, self._leases = self._make(self._address), Leases()
+        self._engine, self._leases = self._make(self._address), LeaseCache()
         self._layout_version = LayoutVersion()
         self._loop = asyncio.get_running_loop()
         self._turns: WeakValueDictionary[bytes, asyncio.Lock] = WeakValueDictionary()
@@ -84,9 +84,9 @@ class EngineStore:
 
     async def read(self, what: values.Get, terms: CallOptions) -> values.Value | None:
         """The value; None where there is none."""
-        wanted = Wanted(what.key, terms, REVISION_MAX)
-        (found,) = await self._carried_out([local_ops.alone(what, self._level(terms))], terms)
-        return await wanted.of(found, lambda: self._revision(terms))
+        wanted = VersionFilter(what.key, terms, REVISION_MAX)
+        (found,) = await self._carried_out([local_ops.validate_operation(what, self._level(terms))], terms)
+        return await wanted.apply(found, lambda: self._revision(terms))
 
     async def exists(self, key: str, terms: CallOptions) -> bool:
         """Whether it has a value."""
@@ -98,7 +98,7 @@ class EngineStore:
         if isinstance(what, values.Put) and what.keep_ttl:
             (written,) = await self.txn([], [what], terms)
         else:
-            (written,) = await self._carried_out([local_ops.alone(what, self._level(terms))], terms)
+            (written,) = await self._carried_out([local_ops.validate_operation(what, self._level(terms))], terms)
         return written
 
     async def edit(self, what: values.Edit, terms: CallOptions) -> Any:
@@ -110,147 +110,164 @@ class EngineStore:
     ) -> list[Any]:
         """All or nothing."""
         validation.require_strong("change that depends on the value", self._level(terms), "written")
-        return await self._carried_out(local_ops.plan(compare, steps), terms)
+        return await self._carried_out(local_ops.validate_transaction(compare, steps), terms)
 
-    async def batch(self, operations: Sequence[values.Operation], terms: CallOptions) -> Results:
+    async def batch(self, operations: Sequence[values.Operation], terms: CallOptions) -> BatchResults:
         """One result for each, in order."""
         level = self._level(terms)
         key = terms.idempotency_key
         validation.operations(len(operations))
         local_ops.check_size(operations)
         call = self._call(terms.timeout_s, is_read=all(isinstance(one, values.Get) for one in operations))
-        steps: list[Planned | KvstoreError] = []
+        steps: list[ValidatedOp | KvstoreError] = []
         for operation in operations:
             try:
-                steps.append(await self._checked(call, local_ops.alone(operation, level)))
+                steps.append(await self._checked(call, local_ops.validate_operation(operation, level)))
             except BadRequest as refusal:
                 steps.append(refusal)
         if key is not None:  # before any part: the key may have come with another call
             steps = await self._as_first_checked(copy(call), key, operations, steps)
-        return await Batch(call, self._leases, steps, level, key, self._idempotent).results()
+        return await EngineBatch(call, self._leases, steps, level, key, self._idempotent).run()
 
     async def _as_first_checked(
-        self, call: Call, key: str, operations: Sequence[values.Operation], steps: list[Planned | KvstoreError]
-    ) -> list[Planned | KvstoreError]:
+        self,
+        call: EngineCall,
+        key: str,
+        operations: Sequence[values.Operation],
+        steps: list[ValidatedOp | KvstoreError],
+    ) -> list[ValidatedOp | KvstoreError]:
         """Record which operations of a batch are refused, and return the steps of the first call with this key.
 
         Refusals depend on the level and on the engine's settings. They also decide how the batch is split into commits,
         and a retry finds the marks of those commits only if it is split in the same way.
         """
         refusals = [step if isinstance(step, KvstoreError) else None for step in steps]
-        request = Fingerprints(fingerprints.of_batch(operations), legacy.engine_batch(steps), tuple, not any(refusals))
-        first = await self._marked(call, Mark(key, request), [len(steps), *refusals] if any(refusals) else [len(steps)])
+        request = Fingerprints(
+            fingerprints.batch_fingerprint(operations), legacy.engine_batch(steps), tuple, not any(refusals)
+        )
+        first = await self._marked(
+            call, IdempotencyRecord(key, request), [len(steps), *refusals] if any(refusals) else [len(steps)]
+        )
         if not first:  # an older release recorded it, with the same refusals
             return steps
-        return [refusal or local_ops.alone(one, Level.STRONG) for one, refusal in zip_longest(operations, first[1:])]
+        return [
+            refusal or local_ops.validate_operation(one, Level.STRONG)
+            for one, refusal in zip_longest(operations, first[1:])
+        ]
 
     async def page(
         self, prefix: str, after: str | None, limit: int, terms: CallOptions, *, with_values: bool
     ) -> values.Page:
         """A part of the keys with this prefix."""
-        listing = Listing(
-            self._call(terms.timeout_s, is_read=True), self._level(terms), *local_ops.bounds(prefix, after)
+        listing = PageScanner(
+            self._call(terms.timeout_s, is_read=True),
+            self._level(terms),
+            *local_ops.validate_page_bounds(prefix, after),
         )
         return await listing.page(validation.limit(limit), with_values)
 
-    async def count_part(self, prefix: str, after: str | None, terms: CallOptions) -> Part:
+    async def count_page(self, prefix: str, after: str | None, terms: CallOptions) -> PageCount:
         """Counts a page."""
-        listing = Listing(
-            self._call(terms.timeout_s, is_read=True), self._level(terms), *local_ops.bounds(prefix, after)
+        listing = PageScanner(
+            self._call(terms.timeout_s, is_read=True),
+            self._level(terms),
+            *local_ops.validate_page_bounds(prefix, after),
         )
         keys, following = await listing.keys()
         return len(keys), following
 
-    async def delete_part(self, prefix: str, after: str | None, terms: CallOptions) -> Part:
+    async def delete_page(self, prefix: str, after: str | None, terms: CallOptions) -> PageCount:
         """Deletes a page, as a batch."""
         level = self._level(terms)
-        bounds = local_ops.bounds(prefix, after)
+        bounds = local_ops.validate_page_bounds(prefix, after)
         call = self._call(terms.timeout_s)
-        request = Fingerprints(fingerprints.of_prefix_delete(*bounds), legacy.engine_prefix_delete(*bounds))
-        mark = Mark(terms.idempotency_key, request)
-        if mark.is_callers and (found := await call.cell(mark.key)):
+        request = Fingerprints(fingerprints.prefix_delete_fingerprint(*bounds), legacy.engine_prefix_delete(*bounds))
+        mark = IdempotencyRecord(terms.idempotency_key, request)
+        if mark.has_caller_key and (found := await call.read_cell(mark.key)):
             deleted, following = mark.results(found)
             return deleted, following
-        keys, following = await Listing(call, Level.STRONG, *bounds).keys()
-        steps = [local_ops.alone(values.Delete(key), level) for key in keys]
-        results = await Batch(call, self._leases, steps, level, None, self._idempotent).results()
+        keys, following = await PageScanner(call, Level.STRONG, *bounds).keys()
+        steps = [local_ops.validate_operation(values.Delete(key), level) for key in keys]
+        results = await EngineBatch(call, self._leases, steps, level, None, self._idempotent).run()
         if (deleted := sum(isinstance(one, values.Written) for one in results)) < len(keys):
             detail = f"{deleted:,} keys are deleted, and others may be left. Delete the prefix again."
             raise OutcomeUnknown(detail, deleted=deleted)
-        if mark.is_callers:
-            call.is_in_doubt = True  # whatever fails now, keys are deleted
+        if mark.has_caller_key:
+            call.is_outcome_unknown = True  # whatever fails now, keys are deleted
             with call.writing(mark.idempotency_key):
                 await self._marked(call, mark, [deleted, following])
         return deleted, following
 
-    def changes(self, prefix: str, after: str | None, *, with_values: bool) -> AsyncGenerator[News]:
+    def changes(self, prefix: str, after: str | None, *, with_values: bool) -> AsyncGenerator[EventBatch]:
         """Whichever program makes them."""
-        return watch.changes(self._call(None, is_read=True), local_ops.bounds(prefix, None)[0], after, with_values)
+        return watch.changes(
+            self._call(None, is_read=True), local_ops.validate_page_bounds(prefix, None)[0], after, with_values
+        )
 
-    async def _carried_out(self, planned: Sequence[Planned], terms: CallOptions) -> list[Any]:
+    async def _carried_out(self, planned: Sequence[ValidatedOp], terms: CallOptions) -> list[Any]:
         call = self._call(terms.timeout_s, is_read=not any(step.edit.writes for step in planned))
         mark = self._mark(planned, terms)
         try:
             results = await self._committed(call, planned, mark, terms)
         except (TooLarge, Unsupported):  # the engine's limits may have been different when the first call was applied
-            if mark is None or not mark.is_callers or (found := await call.cell(mark.key)) is None:
+            if mark is None or not mark.has_caller_key or (found := await call.read_cell(mark.key)) is None:
                 raise
-            results = at_revision(found.revision, mark.results(found))
+            results = with_commit_version(found.revision, mark.results(found))
         if results and isinstance(results[0], KvstoreError):
             raise results[0]
-        note_in_session(terms, results)
+        record_in_session(terms, results)
         return results
 
     async def _committed(
-        self, call: Call, planned: Sequence[Planned], mark: Mark | None, terms: CallOptions
+        self, call: EngineCall, planned: Sequence[ValidatedOp], mark: IdempotencyRecord | None, terms: CallOptions
     ) -> list[Any]:
         for step in planned:
             await self._checked(call, step)
         # A strong read can't fall behind, unless the engine was restored: see Wanted.
         level = Level.STRONG if terms.session is not None or terms.at_least else self._level(terms)
-        transaction = Transaction(call, self._leases, [planned], level, mark)
+        transaction = OptimisticTransaction(call, self._leases, [planned], level, mark)
         async with self._turn(call, {key for key, edit, _ in planned if edit.writes and not is_blind(edit)}):
-            return await transaction.results()
+            return await transaction.run()
 
     async def _revision(self, terms: CallOptions) -> int:
         call = self._call(terms.timeout_s, is_read=True)
-        return (await call.ask(call.engine.read, [layout.DELETED])).revision
+        return (await call.retry(call.engine.read, [layout.DELETED])).revision
 
-    async def _checked(self, call: Call, step: Planned) -> Planned:
-        layout.check(step.key)
+    async def _checked(self, call: EngineCall, step: ValidatedOp) -> ValidatedOp:
+        layout.check_not_reserved(step.key)
         if step.edit.ttl_ms:
-            await self._leases.check(call, step.edit.ttl_ms)
+            await self._leases.check_ttl(call, step.edit.ttl_ms)
         return step
 
-    def _mark(self, planned: Sequence[Planned], terms: CallOptions) -> Mark | None:
+    def _mark(self, planned: Sequence[ValidatedOp], terms: CallOptions) -> IdempotencyRecord | None:
         if terms.idempotency_key is not None:
-            return Mark(terms.idempotency_key, _fingerprints_of(planned))
+            return IdempotencyRecord(terms.idempotency_key, _fingerprints_of(planned))
         if not self._idempotent or not any(may_change(step.edit) for step in planned):
             return None
         for step in planned:
             match step.edit.action:
                 case edits.Get() | edits.Set(tells_old=True):  # values are not stored a second time unasked
-                    return Mark()
-        return Mark(secrets.token_hex(16), _fingerprints_of(planned), is_new=True)
+                    return IdempotencyRecord()
+        return IdempotencyRecord(secrets.token_hex(16), _fingerprints_of(planned), is_generated=True)
 
-    async def _marked(self, call: Call, mark: Mark, results: list[Any]) -> list[Any]:
+    async def _marked(self, call: EngineCall, mark: IdempotencyRecord, results: list[Any]) -> list[Any]:
         """Commits the mark alone, unless it is there. The results that it holds."""
-        while (found := await call.cell(mark.key)) is None:
-            if await call.commit({mark.key: 0}, [mark.write(results, await self._leases.for_marks(call))]):
+        while (found := await call.read_cell(mark.key)) is None:
+            if await call.commit({mark.key: 0}, [mark.write(results, await self._leases.for_idempotency_record(call))]):
                 return results
-            self._leases.doubt()
+            self._leases.invalidate()
         return mark.results(found)
 
     @asynccontextmanager
-    async def _turn(self, call: Call, keys: set[bytes]) -> AsyncIterator[None]:
+    async def _turn(self, call: EngineCall, keys: set[bytes]) -> AsyncIterator[None]:
         """This client's calls change a key one after the other, rather than spoil each other's tries."""
         async with AsyncExitStack() as turns:
             try:
-                async with asyncio.timeout(call.left_s):
+                async with asyncio.timeout(call.remaining_s):
                     for key in sorted(keys):
                         await turns.enter_async_context(self._turns.setdefault(key, asyncio.Lock()))
             except TimeoutError:
-                raise contended() from None
+                raise contention_error() from None
             yield
 
     # -- locks -----------------------------------------------------------------------------------------------------
@@ -265,11 +282,11 @@ class EngineStore:
         wish = Wish(validation.owner("owner", owner), token_digest(token), ttl_ms, validation.permits(permits))
         name = validation.lock_name(name.encode())
         wait_s = validation.total_wait_s(wait_s)
-        wait = locks.Wait(call, name, wish, wait_s, was_reached=self._has_locked)
+        wait = locks.EngineLockWaiter(call, name, wish, wait_s, was_reached=self._has_locked)
         try:
-            grant = await wait.granted()
+            grant = await wait.acquire()
         except BaseException as error:
-            leaving = self._loop.create_task(wait.give_up())
+            leaving = self._loop.create_task(wait.cancel())
             self._cleaning.add(leaving)
             leaving.add_done_callback(self._cleaning.discard)
             if isinstance(error, LockHeld):
@@ -282,26 +299,26 @@ class EngineStore:
     async def renew(self, name: str, token: str, *, timeout_s: float | None) -> None:
         """Begins the lease anew."""
         call = self._call(timeout_s)
-        if not await call.ask(call.engine.renew, await _lease_of(call, name, token)):
+        if not await call.retry(call.engine.renew, await _lease_of(call, name, token)):
             raise lock_lost()
 
     async def release(self, name: str, token: str, *, timeout_s: float | None) -> None:
         """Gives the lock back, by ending its lease."""
         call = self._call(timeout_s)
         lease = await _lease_of(call, name, token)
-        call.is_in_doubt = True  # of any try that fails from here on
+        call.is_outcome_unknown = True  # of any try that fails from here on
         with call.writing():
-            await call.ask(call.engine.revoke, lease)
+            await call.retry(call.engine.revoke, lease)
 
     async def lock_info(self, name: str, *, timeout_s: float | None) -> values.LockInfo | None:
         """The lock as it stands; None where nobody holds it."""
         key = layout.lock_key(validation.lock_name(name.encode()))
-        return next(iter(await locks.held_below(self._call(timeout_s, is_read=True), key)), None)
+        return next(iter(await locks.list_held_locks(self._call(timeout_s, is_read=True), key)), None)
 
     async def locks(self, prefix: str, *, timeout_s: float | None) -> list[values.LockInfo]:
         """All locks with this prefix that somebody holds."""
-        local_ops.bounds(prefix, None)
-        return await locks.held_below(self._call(timeout_s, is_read=True), layout.lock_prefix(prefix))
+        local_ops.validate_page_bounds(prefix, None)
+        return await locks.list_held_locks(self._call(timeout_s, is_read=True), layout.lock_prefix(prefix))
 
     # -- votes -----------------------------------------------------------------------------------------------------
 
@@ -312,23 +329,23 @@ class EngineStore:
         call = self._call(timeout_s)
         ours = vote.Decision(proposal, wall_ms())
         with call.writing():
-            while (found := await call.cell(key)) is None:
+            while (found := await call.read_cell(key)) is None:
                 if await call.commit({key: 0}, [Write(key, msgspec.json.encode(ours))]):
-                    return local_ops.decision_of(name, ours, True)
-        decided = layout.decoded(found, vote.Decision)
-        return local_ops.decision_of(name, decided, call.is_in_doubt and decided == ours)
+                    return local_ops.vote_result(name, ours, True)
+        decided = layout.decode(found, vote.Decision)
+        return local_ops.vote_result(name, decided, call.is_outcome_unknown and decided == ours)
 
     async def decision(self, name: str, *, timeout_s: float | None) -> values.Decision | None:
         """What the vote decided; None while nothing is."""
-        found = await self._call(timeout_s, is_read=True).cell(_vote_key(name))
-        return None if found is None else local_ops.decision_of(name, layout.decoded(found, vote.Decision), False)
+        found = await self._call(timeout_s, is_read=True).read_cell(_vote_key(name))
+        return None if found is None else local_ops.vote_result(name, layout.decode(found, vote.Decision), False)
 
     # ---------------------------------------------------------------------------------------------------------------
 
-    def _call(self, timeout_s: float | None, *, is_read: bool = False) -> Call:
+    def _call(self, timeout_s: float | None, *, is_read: bool = False) -> EngineCall:
         assert self._engine is not None, "open() comes first"
         timeout_s = self.timeout_s if timeout_s is None else timeout_s
-        return Call(self._engine, self._address.name, timeout_s, self._is_patient, is_read, self._layout_version)
+        return EngineCall(self._engine, self._address.name, timeout_s, self._is_patient, is_read, self._layout_version)
 
     def _level(self, terms: CallOptions) -> Level:
         """Strong unless another is named. Raises BadRequest."""
@@ -342,12 +359,16 @@ class EngineStore:
         return Level.STRONG if terms.consistency is None else validation.level(terms.consistency)
 
 
-def _fingerprints_of(planned: Sequence[Planned]) -> Fingerprints:
-    return Fingerprints(fingerprints.of_edits(step[:2] for step in planned), legacy.engine_steps(planned))
+def _fingerprints_of(planned: Sequence[ValidatedOp]) -> Fingerprints:
+    return Fingerprints(
+        fingerprints.atomic_write_fingerprint(step[:2] for step in planned), legacy.engine_steps(planned)
+    )
 
 
-async def _lease_of(call: Call, name: str, token: str) -> int:
-    place = await call.cell(layout.lock_key(validation.lock_name(name.encode()), token_digest(validation.token(token))))
+async def _lease_of(call: EngineCall, name: str, token: str) -> int:
+    place = await call.read_cell(
+        layout.lock_key(validation.lock_name(name.encode()), token_digest(validation.token(token)))
+    )
     if place is None or place.value != locks.HOLDS:
         raise lock_lost()
     return place.lease

@@ -15,15 +15,15 @@ from dataclasses import replace
 from itertools import groupby
 
 from kvstore.backends.engines import layout
-from kvstore.backends.engines.calls import PASSING, PAUSE_S_MAX, Call, each
+from kvstore.backends.engines.calls import PAUSE_S_MAX, RETRYABLE_ERRORS, EngineCall, map_concurrently
 from kvstore.backends.engines.engine import Change, Compacted
 from kvstore.backends.engines.expiry import ExpiryTracker
-from kvstore.backends.engines.restore_detection import Fingerprint, read_fingerprint
-from kvstore.backends.events import Event, News
+from kvstore.backends.engines.restore_detection import PrefixFingerprint, read_fingerprint
+from kvstore.backends.events import Event, EventBatch
 from kvstore.errors import ReadFailed
 from kvstore.storage.ballot import version_text
 
-_ID = re.compile(
+_EVENT_ID = re.compile(
     r"(?P<place>r(?P<revision>[1-9][0-9]{0,18})(?P<key>\.[0-9a-f]{12})?)"
     r"(-(?P<prefix>[0-9a-f]{6})-(?P<digest>[0-9a-f]{16}))?"
 )
@@ -35,16 +35,16 @@ class _HistoryLost(Exception):
     """The engine's history is not the one that the watch has followed."""
 
 
-async def changes(call: Call, prefix: bytes, after: str | None, with_values: bool) -> AsyncGenerator[News]:
+async def changes(call: EngineCall, prefix: bytes, after: str | None, with_values: bool) -> AsyncGenerator[EventBatch]:
     """See Store.changes."""
     cursor = _Cursor(call, prefix, with_values)
-    yield News((), is_reset=not await cursor.start(after))
-    reset: News | None = None
+    yield EventBatch((), is_reset=not await cursor.start(after))
+    reset: EventBatch | None = None
     has_failed = False
     is_stream_failing = False
     while True:
         try:
-            await _now(replace(call, timeout_s=min(call.timeout_s, PROBE_TIMEOUT_S)))
+            await _current_revision(replace(call, timeout_s=min(call.timeout_s, PROBE_TIMEOUT_S)))
             if reset is not None:
                 await cursor.start(None)
                 yield reset
@@ -52,45 +52,45 @@ async def changes(call: Call, prefix: bytes, after: str | None, with_values: boo
             elif has_failed:
                 await cursor.verify()
                 if not is_stream_failing:  # otherwise only a response on the stream ends the outage
-                    yield News(())
+                    yield EventBatch(())
             is_stream_failing = True
-            async with aclosing(call.engine.changes(*layout.span(prefix), cursor.revision)) as stream:
-                async for some in stream:
+            async with aclosing(call.engine.changes(*layout.key_range(prefix), cursor.revision)) as stream:
+                async for batch in stream:
                     is_stream_failing = False
-                    call.begin()
-                    yield News(await cursor.advance(some))
+                    call.reset_deadline()
+                    yield EventBatch(await cursor.advance(batch))
                     if expired := await cursor.overdue():
-                        yield News(expired)
+                        yield EventBatch(expired)
         except Compacted:
-            reset = reset or News((), is_reset=True)
+            reset = reset or EventBatch((), is_reset=True)
         except _HistoryLost:
-            reset = News((), is_reset=True, reuses_versions=True)
-        except (*PASSING, ReadFailed) as error:
+            reset = EventBatch((), is_reset=True, reuses_versions=True)
+        except (*RETRYABLE_ERRORS, ReadFailed) as error:
             has_failed = True
-            yield News((), error=error)
+            yield EventBatch((), error=error)
             await asyncio.sleep(PAUSE_S_MAX)
 
 
 class _Cursor:
     """The position of a watch in the engine's history."""
 
-    def __init__(self, call: Call, prefix: bytes, with_values: bool) -> None:
+    def __init__(self, call: EngineCall, prefix: bytes, with_values: bool) -> None:
         self._call = call
         self._prefix = prefix
         self._with_values = with_values
         self._prefix_digest = layout.digest(prefix)[:6]
         self.revision = 0
         """The stream continues after this revision."""
-        self._fingerprint = Fingerprint(0)
+        self._fingerprint = PrefixFingerprint(0)
         self._resumed_at = ""
         """The start of the id from which the watch resumed. Events up to that one were delivered before."""
         self._expiries = ExpiryTracker(call, prefix, 0)
 
     async def start(self, after: str | None) -> bool:
         """Move to the given id, or to the present without one. Return False, at the present, if the id is unusable."""
-        now = await _now(self._call)
+        now = await _current_revision(self._call)
         self._expiries = ExpiryTracker(self._call, self._prefix, now)
-        if after and (parts := _ID.fullmatch(after)):
+        if after and (parts := _EVENT_ID.fullmatch(after)):
             revision = int(parts["revision"])
             try:
                 await self._check(revision, parts["digest"] if parts["prefix"] == self._prefix_digest else None)
@@ -110,31 +110,33 @@ class _Cursor:
         await self._check(self._fingerprint.revision, self._fingerprint.digest)
 
     async def _check(self, revision: int, digest: str | None) -> None:
-        if revision > await _now(self._call):
+        if revision > await _current_revision(self._call):
             raise _HistoryLost
         found = await read_fingerprint(self._call, self._prefix, revision)
         if digest not in (None, found.digest):
             raise _HistoryLost
         self._fingerprint = found
 
-    async def advance(self, some: list[Change]) -> list[Event]:
+    async def advance(self, batch: list[Change]) -> list[Event]:
         """Turn the changes into events and move past them. The position stays where it was if this raises."""
         call = self._call
-        shown = [one for one in some if layout.is_shown(one.key)]
-        deleted = [(one.revision, one.before) for one in shown if one.value is None]
+        visible = [change for change in batch if layout.is_visible(change.key)]
+        deleted = [(change.revision, change.before) for change in visible if change.value is None]
         leased = {revision: before.lease for revision, before in deleted if before and before.lease}
-        is_expiry = await each(lambda revision: call.ask(_is_expiry, call, revision, leased[revision]), leased)
-        corrected = await self._expiries.observe(shown)
+        is_expiry = await map_concurrently(
+            lambda revision: call.retry(_is_expiry, call, revision, leased[revision]), leased
+        )
+        corrected = await self._expiries.observe(visible)
         events = []
-        for revision, group in groupby(shown, lambda one: one.revision):
-            together = list(group)
-            self._fingerprint = self._fingerprint.after(revision, together)
-            for change in together:
-                key = "" if change is together[-1] else f".{layout.digest(change.key)[:12]}"
-                its_id = f"r{revision}{key}-{self._prefix_digest}-{self._fingerprint.digest}"
-                events.append(self._event(change, its_id, is_expiry.get(revision, False)))
-        if some:
-            self.revision = some[-1].revision
+        for revision, group in groupby(visible, lambda change: change.revision):
+            revision_changes = list(group)
+            self._fingerprint = self._fingerprint.after(revision, revision_changes)
+            for change in revision_changes:
+                key = "" if change is revision_changes[-1] else f".{layout.digest(change.key)[:12]}"
+                event_id = f"r{revision}{key}-{self._prefix_digest}-{self._fingerprint.digest}"
+                events.append(self._event(change, event_id, is_expiry.get(revision, False)))
+        if batch:
+            self.revision = batch[-1].revision
             self._fingerprint = self._fingerprint.after(self.revision, ())
         if events and self._resumed_at:
             delivered = (count for count, event in enumerate(events, 1) if event.id.startswith(self._resumed_at))
@@ -146,30 +148,30 @@ class _Cursor:
         """Return an event for each value that has expired although its lease has not ended."""
         if self._fingerprint.revision != self.revision:  # The watch has resumed in the middle of a revision.
             return []
-        self._call.begin()
-        its_id = f"r{self.revision}-{self._prefix_digest}-{self._fingerprint.digest}"
-        return await self._expiries.overdue(self.revision, its_id)
+        self._call.reset_deadline()
+        event_id = f"r{self.revision}-{self._prefix_digest}-{self._fingerprint.digest}"
+        return await self._expiries.overdue(self.revision, event_id)
 
-    def _event(self, change: Change, its_id: str, is_expiry: bool) -> Event:
+    def _event(self, change: Change, event_id: str, is_expiry: bool) -> Event:
         key, value, revision, before = change
         if value is not None:
-            return Event(key.decode(), "put", version_text(revision), value if self._with_values else None, its_id)
+            return Event(key.decode(), "put", version_text(revision), value if self._with_values else None, event_id)
         if before and before.lease and is_expiry:
-            return Event(key.decode(), "expire", version_text(before.revision), None, its_id)
-        return Event(key.decode(), "delete", version_text(revision), None, its_id)
+            return Event(key.decode(), "expire", version_text(before.revision), None, event_id)
+        return Event(key.decode(), "delete", version_text(revision), None, event_id)
 
 
-async def _now(call: Call) -> int:
-    call.begin()
-    return (await call.ask(call.engine.read, [layout.DELETED])).revision
+async def _current_revision(call: EngineCall) -> int:
+    call.reset_deadline()
+    return (await call.retry(call.engine.read, [layout.DELETED])).revision
 
 
-async def _is_expiry(call: Call, revision: int, lease: int) -> bool:
+async def _is_expiry(call: EngineCall, revision: int, lease: int) -> bool:
     """Return whether a deletion was an expiry: a client removed an expired value, or the key's lease ended."""
     try:
-        ours = (await call.engine.read([layout.DELETED], is_strong=False, at=revision)).cells
+        markers = (await call.engine.read([layout.DELETED], is_strong=False, at=revision)).cells
     except Compacted:
-        ours = []
-    if ours and ours[0].revision == revision:
-        return ours[0].value == layout.EXPIRED
+        markers = []
+    if markers and markers[0].revision == revision:
+        return markers[0].value == layout.EXPIRED
     return not await call.engine.left_s(lease)

@@ -19,7 +19,7 @@ from kvstore.api import limits, validation
 from kvstore.api.error_mapping import expires_in_s, refusal_of
 from kvstore.backends import local_ops
 from kvstore.backends.arguments import bytes_of
-from kvstore.backends.store import CallOptions, Results
+from kvstore.backends.store import BatchResults, CallOptions
 from kvstore.cluster.model.changes import OLDEST, Put, Settle
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.locks.state import LockState, decode, lock_key
@@ -88,7 +88,7 @@ def steps_of(operations: Sequence[values.Operation], level: Level) -> list[Step]
 # -- what becomes of it ------------------------------------------------------------------------------------------------
 
 
-class Expired(Exception):
+class NeedsWriteTransaction(Exception):
     """A value is over by now: what was to be a read has to delete it."""
 
 
@@ -97,14 +97,14 @@ def may_change(step: Step) -> bool:
     return isinstance(step, WriteRequest) or (isinstance(step, ReadRequest) and step.fence is not None)
 
 
-def carry_out(file: Reading, steps: Sequence[Step], now_ms: int) -> Results:
+def carry_out(file: Reading, steps: Sequence[Step], now_ms: int) -> BatchResults:
     """One result for each step, in order; what is refused leaves the others alone.
 
     Raises Expired where the file is only read, and a value is to be deleted.
     """
     if isinstance(file, Writing):
         sweep(file, now_ms)
-    results: Results = []
+    results: BatchResults = []
     left = limit = limits.BATCH_BYTES_MAX
     for step in steps:
         try:
@@ -151,10 +151,10 @@ def _read(file: Reading, look: ReadRequest, now_ms: int) -> values.Value | Kvsto
     if look.fence is not None and (refusal := never_granted(file, look.key, look.fence, "read")) is not None:
         return refusal
     if isinstance(file, Writing):
-        settle(file, [look.key], now_ms)
+        delete_expired(file, [look.key], now_ms)
     record = file.entry(look.key)
     if record is not None and record.is_expired(now_ms):
-        raise Expired
+        raise NeedsWriteTransaction
     if look.fence is not None:
         assert isinstance(file, Writing), "the key is to remember the fence"
         change = Settle(fence=look.fence)
@@ -180,14 +180,14 @@ def value_of(key: bytes, record: Record | None, level: Level, now_ms: int) -> va
     return values.Value(key.decode(), record.value, version, record.content_type, left_s, receipt)
 
 
-def transact(planned: Sequence[local_ops.Planned], file: Writing, now_ms: int) -> list[Any]:
+def transact(planned: Sequence[local_ops.ValidatedOp], file: Writing, now_ms: int) -> list[Any]:
     """The result of each step, or only the refusal: what has expired stays deleted either way. Raises EntryDamaged."""
     sweep(file, now_ms)
-    settle(file, {one.key for one in planned}, now_ms)
+    delete_expired(file, {one.key for one in planned}, now_ms)
     version = file.next_version(now_ms)
     receipt = receipt_of(Level.STRONG)
-    results, changed = local_ops.run(
-        planned, local_ops.Moment(file.entry, partial(_lock, file), version, now_ms, receipt)
+    results, changed = local_ops.evaluate(
+        planned, local_ops.ReadView(file.entry, partial(_lock, file), version, now_ms, receipt)
     )
     for key, record in changed.items():
         file.put(key, record)
@@ -215,10 +215,10 @@ def sweep(file: Writing, now_ms: int) -> None:
     """Deletes a few values whose time is over."""
     for key in file.expired(now_ms, SWEEP_MAX):
         with suppress(EntryDamaged):  # whoever asks for it will be told
-            settle(file, [key], now_ms)
+            delete_expired(file, [key], now_ms)
 
 
-def settle(file: Writing, keys: Iterable[bytes], now_ms: int) -> None:
+def delete_expired(file: Writing, keys: Iterable[bytes], now_ms: int) -> None:
     """Deletes those values whose time is over; the keys' fences stay."""
     for key in keys:
         record = file.header(key)
@@ -229,11 +229,11 @@ def settle(file: Writing, keys: Iterable[bytes], now_ms: int) -> None:
 def page(file: Reading, prefix: bytes, after: bytes | None, limit: int, with_values: bool, now_ms: int) -> values.Page:
     """A part of a listing. Raises Expired where the file is only read, and a value is to be deleted."""
     first = prefix if after is None else max(prefix, after + b"\0")
-    found, is_all = file.scan(first, local_ops.end_of(prefix), limit, with_values, PAGE_VALUE_BYTES_MAX)
+    found, is_all = file.scan(first, local_ops.prefix_end(prefix), limit, with_values, PAGE_VALUE_BYTES_MAX)
     if expired := [listed.key for listed in found if listed.record.is_expired(now_ms)]:
         if not isinstance(file, Writing):
-            raise Expired
-        settle(file, expired, now_ms)
+            raise NeedsWriteTransaction
+        delete_expired(file, expired, now_ms)
     entries = tuple(
         values.Entry(
             key.decode(),

@@ -28,34 +28,34 @@ from kvstore.storage.shared_file.transaction import Reading, Writing
 Work = Callable[[Writing, int], list[Any]]
 """(file, now_ms) -> results, refusals among them."""
 _DIGEST_BYTES = 16
-_ANSWER = REGISTER + b"answer/"
-_UNTIL = REGISTER + b"answer-until/"
+_RECORD_PREFIX = REGISTER + b"answer/"
+_EXPIRY_PREFIX = REGISTER + b"answer-until/"
 
 
-def once(idempotency_key: str, request: Fingerprints, work: Work, file: Writing, now_ms: int) -> list[Any]:
+def run_once(idempotency_key: str, request: Fingerprints, work: Work, file: Writing, now_ms: int) -> list[Any]:
     """Do the work unless this key has a record, and return the first call's results. Raises KvstoreError."""
-    for until, _ in file.registers(_UNTIL, _until(now_ms), SWEEP_MAX):
-        file.drop_register(until)
-        file.drop_register(_ANSWER + until[-_DIGEST_BYTES:])
-    if (results := recorded(idempotency_key, request, file)) is not None:
+    for expiry_key, _ in file.registers(_EXPIRY_PREFIX, _expiry_key(now_ms), SWEEP_MAX):
+        file.drop_register(expiry_key)
+        file.drop_register(_RECORD_PREFIX + expiry_key[-_DIGEST_BYTES:])
+    if (results := recorded_results(idempotency_key, request, file)) is not None:
         return results
     results = work(file, now_ms)
-    contents = msgspec.json.encode([*map(local_ops.packed, results)]), request.versioned
-    for name, content in zip(_names(idempotency_key), contents, strict=True):
-        file.put_register(_ANSWER + name, Cell(content, request.legacy))
-        file.put_register(_until(now_ms + VERDICT_KEPT_MS) + name, Cell())
+    contents = msgspec.json.encode([*map(local_ops.pack_result, results)]), request.versioned
+    for name, content in zip(_register_names(idempotency_key), contents, strict=True):
+        file.put_register(_RECORD_PREFIX + name, Cell(content, request.legacy))
+        file.put_register(_expiry_key(now_ms + VERDICT_KEPT_MS) + name, Cell())
     return results
 
 
-def recorded(idempotency_key: str, request: Fingerprints, file: Reading) -> list[Any] | None:
+def recorded_results(idempotency_key: str, request: Fingerprints, file: Reading) -> list[Any] | None:
     """Return the results of the first call with this key, if any. Raises KvstoreError if that was another call."""
-    results, versioned = (file.register(_ANSWER + name) for name in _names(idempotency_key))
+    results, versioned = (file.register(_RECORD_PREFIX + name) for name in _register_names(idempotency_key))
     if results.value is None:
         return None
     # The two entries may be deleted at different times, so the second can be left from an earlier use of the key.
-    belongs = versioned.beside == results.beside
-    request.require_same((versioned.value or b"") if belongs else b"", results.beside or b"")
-    return [*map(local_ops.unpacked, msgspec.json.decode(results.value))]
+    is_same_record = versioned.beside == results.beside
+    request.require_same((versioned.value or b"") if is_same_record else b"", results.beside or b"")
+    return [*map(local_ops.unpack_result, msgspec.json.decode(results.value))]
 
 
 def fingerprints_of(versioned: bytes, steps: Sequence[Step], level: Level) -> Fingerprints:
@@ -65,12 +65,12 @@ def fingerprints_of(versioned: bytes, steps: Sequence[Step], level: Level) -> Fi
     return Fingerprints(versioned, at_level(level.value), lambda: map(at_level, legacy.LEVELS), not has_refusals)
 
 
-def _names(idempotency_key: str) -> tuple[bytes, bytes]:
+def _register_names(idempotency_key: str) -> tuple[bytes, bytes]:
     return _digest(idempotency_key), _digest(f"{idempotency_key}\0fingerprint")
 
 
-def _until(unix_ms: int) -> bytes:
-    return _UNTIL + b"%020d" % unix_ms
+def _expiry_key(unix_ms: int) -> bytes:
+    return _EXPIRY_PREFIX + b"%020d" % unix_ms
 
 
 def _digest(text: str) -> bytes:

@@ -29,7 +29,7 @@ import msgspec
 
 from kvstore.api.error_mapping import lock_held
 from kvstore.backends.file.boot_id import boot_id
-from kvstore.backends.file.transaction_runner import Attempts
+from kvstore.backends.file.transaction_runner import TransactionRunner
 from kvstore.cluster.model.locks.lease_tracker import LeaseWatch
 from kvstore.cluster.model.locks.lock import Lock
 from kvstore.cluster.model.locks.register import Changed, Function, MayBeChanged, NotChanged
@@ -49,7 +49,7 @@ from kvstore.storage.shared_file.transaction import Writing
 _TIME_NAMESPACE = Path("/proc/self/ns/time")
 
 
-def era_of_host() -> str:
+def monotonic_clock_id() -> str:
     """The boot, and the time namespace; where the system does not tell, an era of this process alone."""
     try:
         boot = boot_id()
@@ -66,135 +66,143 @@ def era_of_host() -> str:
 
 HEARTBEAT_MS = 400
 """How often those who wait say that they still do."""
-SILENT_MS = 1_500
+WAITER_TIMEOUT_MS = 1_500
 """Who was not heard of for so long is passed over: it has died, or was stopped."""
 
 
-class Waiter(msgspec.Struct, frozen=True, array_like=True):
+class QueuedWaiter(msgspec.Struct, frozen=True, array_like=True):
     """Somebody in the line."""
 
     token: bytes
     """The digest of the token that it wishes to hold the lock by."""
     owner: str
-    heard_ms: int
+    heartbeat_ms: int
 
 
-class Notes(msgspec.Struct, frozen=True, array_like=True):
+class LockMetadata(msgspec.Struct, frozen=True, array_like=True):
     """What stands beside the register."""
 
-    era: str = ""
-    seen: tuple[tuple[int, int, int], ...] = ()
+    clock_id: str = ""
+    lease_starts: tuple[tuple[int, int, int], ...] = ()
     """(fence, renewals, since when in milliseconds of the era) of each grant."""
-    line: tuple[Waiter, ...] = ()
+    queue: tuple[QueuedWaiter, ...] = ()
 
-    def since(self) -> Mapping[Identity, int]:
+    def lease_starts_ms(self) -> Mapping[Identity, int]:
         """Since when the grants stand, by their identity."""
-        return {(fence, renewals): since_ms for fence, renewals, since_ms in self.seen}
+        return {(fence, renewals): since_ms for fence, renewals, since_ms in self.lease_starts}
 
     def is_heartbeat_due(self, token: bytes, now_ms: int) -> bool:
         """Whether somebody who waits has not been heard of for a while; so it is when it is not in the line."""
-        waiter = next((one for one in self.line if one.token == token), None)
-        return waiter is None or now_ms - waiter.heard_ms >= HEARTBEAT_MS
+        waiter = next((waiter for waiter in self.queue if waiter.token == token), None)
+        return waiter is None or now_ms - waiter.heartbeat_ms >= HEARTBEAT_MS
 
-    def place_of(self, token: bytes) -> int:
+    def position(self, token: bytes) -> int:
         """How many are in front; all, where it is not in the line."""
-        return next((place for place, one in enumerate(self.line) if one.token == token), len(self.line))
+        return next((position for position, waiter in enumerate(self.queue) if waiter.token == token), len(self.queue))
 
-    def noted(self, state: LockState, now_ms: int) -> Notes:
+    def with_grants(self, state: LockState, now_ms: int) -> LockMetadata:
         """The notes once the register holds this state: a grant that was not there before stands since now."""
-        since = self.since()
+        since = self.lease_starts_ms()
         seen = tuple((*grant.identity, since.get(grant.identity, now_ms)) for grant in state.grants)
-        return Notes(self.era, seen, self.line)
+        return LockMetadata(self.clock_id, seen, self.queue)
 
-    def heard(self, token: bytes, owner: str, now_ms: int) -> Notes:
+    def with_heartbeat(self, token: bytes, owner: str, now_ms: int) -> LockMetadata:
         """The notes once somebody has said that it waits: where it stood, or at the end."""
         if not self.is_heartbeat_due(token, now_ms):
             return self
-        anew = Waiter(token, owner, now_ms)
-        place = self.place_of(token)
-        return Notes(self.era, self.seen, (*self.line[:place], anew, *self.line[place + 1 :]))
+        refreshed = QueuedWaiter(token, owner, now_ms)
+        position = self.position(token)
+        return LockMetadata(
+            self.clock_id, self.lease_starts, (*self.queue[:position], refreshed, *self.queue[position + 1 :])
+        )
 
-    def without(self, token: bytes) -> Notes:
+    def without(self, token: bytes) -> LockMetadata:
         """The notes once somebody waits no longer."""
-        return Notes(self.era, self.seen, tuple(one for one in self.line if one.token != token))
+        return LockMetadata(
+            self.clock_id, self.lease_starts, tuple(waiter for waiter in self.queue if waiter.token != token)
+        )
 
 
-encode_notes = msgspec.msgpack.Encoder().encode
+encode_metadata = msgspec.msgpack.Encoder().encode
 """Notes as they stand beside the register."""
-_decoder = msgspec.msgpack.Decoder(Notes)
+_decoder = msgspec.msgpack.Decoder(LockMetadata)
 
 
-def decode_notes(beside: bytes | None, era: str, now_ms: int) -> Notes:
+def decode_metadata(encoded: bytes | None, clock_id: str, now_ms: int) -> LockMetadata:
     """The notes as of this moment: without those who are silent, and empty where they are of another era."""
-    notes = Notes() if beside is None else _decoder.decode(beside)
-    if notes.era != era:
-        return Notes(era)
-    return Notes(era, notes.seen, tuple(one for one in notes.line if now_ms - one.heard_ms <= SILENT_MS))
+    metadata = LockMetadata() if encoded is None else _decoder.decode(encoded)
+    if metadata.clock_id != clock_id:
+        return LockMetadata(clock_id)
+    return LockMetadata(
+        clock_id,
+        metadata.lease_starts,
+        tuple(waiter for waiter in metadata.queue if now_ms - waiter.heartbeat_ms <= WAITER_TIMEOUT_MS),
+    )
 
 
 FIRST_PAUSE_S = 0.005
 PAUSE_GROWTH = 0.05
 """Of the time waited: whoever has waited for a second does not mind another twentieth of it."""
 PAUSE_S_MAX = 0.05
-PAUSE_S_MAX_BEHIND = 0.1
+QUEUED_PAUSE_S_MAX = 0.1
 """For who is first in the line, and for those behind."""
 
 
 # -- registers ---------------------------------------------------------------------------------------------------------
 
 
-class LeaseTimes(LeaseWatch):
+class FileLeaseTracker(LeaseWatch):
     """Since when each grant stands: as this process has seen it, or as the file says, whichever is earlier.
 
     Who writes a grant or a renewal notes the moment in the same transaction. The holder counts from before it asked,
     so its lease is over before anybody's count that begins with that moment; the argument of LeaseWatch holds.
     """
 
-    _told: tuple[bytes, Mapping[Identity, float]] = (b"", {})
+    _recorded: tuple[bytes, Mapping[Identity, float]] = (b"", {})
 
     def learn(self, key: bytes, since_s: Mapping[Identity, float]) -> None:
         """The file's word, by this host's monotonic clock; to be told right before saw() of the same lock."""
-        self._told = key, since_s
+        self._recorded = key, since_s
 
     def saw(self, key: bytes, state: LockState) -> None:
         """See LeaseWatch."""
         super().saw(key, state)
-        told_key, told = self._told
+        recorded_key, recorded = self._recorded
         seen = self._seen.get(key)
-        if seen is None or told_key != key:
+        if seen is None or recorded_key != key:
             return
         for identity, (since_s, grant) in seen.items():
-            seen[identity] = min(since_s, told.get(identity, since_s)), grant
+            seen[identity] = min(since_s, recorded.get(identity, since_s)), grant
 
 
 class FileRegister:
     """A Register (cluster/model/locks/register.py)."""
 
-    def __init__(self, key: bytes, attempts: Attempts, clock: Clock) -> None:
+    def __init__(self, key: bytes, runner: TransactionRunner, clock: Clock) -> None:
         self.key = key
-        self._attempts = attempts
+        self._runner = runner
         self._clock = clock
 
     async def read(self, timeout_s: float) -> bytes | None:
         """See Register."""
-        return (await self._cell(timeout_s)).value
+        return (await self._read_cell(timeout_s)).value
 
     async def change(self, function: Function, timeout_s: float) -> Changed:
         """See Register."""
         try:
-            return await self._attempts.write(lambda file: self._changed(file, function), timeout_s)
+            return await self._runner.write(lambda file: self._apply(file, function), timeout_s)
         except CommitFailed as error:
             raise MayBeChanged(error) from error
         except StorageError as error:
             raise NotChanged(error) from error
 
-    async def _cell(self, timeout_s: float) -> Cell:
+    async def _read_cell(self, timeout_s: float) -> Cell:
         try:
-            return await self._attempts.read(lambda file: file.register(self.key), timeout_s)
+            return await self._runner.read(lambda file: file.register(self.key), timeout_s)
         except StorageError as error:
             raise NotChanged(error) from error
 
-    def _changed(self, file: Writing, function: Function) -> Changed:
+    def _apply(self, file: Writing, function: Function) -> Changed:
         before = file.register(self.key).value
         value = function(before, self._clock.wall_ms())
         if value is None:
@@ -203,7 +211,7 @@ class FileRegister:
         return Changed(value, True)
 
 
-class Wanted(msgspec.Struct, frozen=True):
+class Contender(msgspec.Struct, frozen=True):
     """Who wants a lock."""
 
     token: bytes
@@ -218,14 +226,16 @@ class LockRegister(FileRegister):
     Where `wanted` says for whom it is asked, a change is made only when that one's turn has come.
     """
 
-    def __init__(self, key: bytes, attempts: Attempts, clock: Clock, era: str, times: LeaseTimes) -> None:
-        super().__init__(key, attempts, clock)
-        self._era = era
-        self._times = times
-        self.wanted: Wanted | None = None
-        self.leaving: bytes | None = None
+    def __init__(
+        self, key: bytes, runner: TransactionRunner, clock: Clock, clock_id: str, leases: FileLeaseTracker
+    ) -> None:
+        super().__init__(key, runner, clock)
+        self._clock_id = clock_id
+        self._leases = leases
+        self.contender: Contender | None = None
+        self.leaving_token: bytes | None = None
         """Who waits no longer, once the next change is made."""
-        self.notes = self._noted = Notes(era)
+        self.metadata = self._committed_metadata = LockMetadata(clock_id)
         """As they were when the register was last read or changed here."""
 
     def now_ms(self) -> int:
@@ -234,127 +244,137 @@ class LockRegister(FileRegister):
 
     async def read(self, timeout_s: float) -> bytes | None:
         """See Register."""
-        cell = await self._cell(timeout_s)
-        self.saw(cell)
+        cell = await self._read_cell(timeout_s)
+        self.observe(cell)
         return cell.value
 
-    def saw(self, cell: Cell) -> None:
+    def observe(self, cell: Cell) -> None:
         """The file holds this."""
-        self._learn(decode_notes(cell.beside, self._era, self.now_ms()))
+        self._learn(decode_metadata(cell.beside, self._clock_id, self.now_ms()))
 
     async def change(self, function: Function, timeout_s: float) -> Changed:
         """See Register."""
         changed = await super().change(function, timeout_s)
-        self._learn(self._noted)
+        self._learn(self._committed_metadata)
         return changed
 
-    def _learn(self, learned: Notes) -> None:
-        self.notes = learned
-        self._times.learn(self.key, {identity: since_ms / 1000 for identity, since_ms in learned.since().items()})
+    def _learn(self, metadata: LockMetadata) -> None:
+        self.metadata = metadata
+        self._leases.learn(
+            self.key, {identity: since_ms / 1000 for identity, since_ms in metadata.lease_starts_ms().items()}
+        )
 
-    def _changed(self, file: Writing, function: Function) -> Changed:
+    def _apply(self, file: Writing, function: Function) -> Changed:
         cell = file.register(self.key)
         now_ms = self.now_ms()
-        before = decode_notes(cell.beside, self._era, now_ms)
-        is_turn = self.wanted is None or before.place_of(self.wanted.token) == 0
-        value = function(cell.value, self._clock.wall_ms()) if is_turn else None
-        kept = cell.value if value is None else value
-        after = self._after(before, kept, now_ms)
+        before = decode_metadata(cell.beside, self._clock_id, now_ms)
+        is_first = self.contender is None or before.position(self.contender.token) == 0
+        value = function(cell.value, self._clock.wall_ms()) if is_first else None
+        stored = cell.value if value is None else value
+        after = self._updated_metadata(before, stored, now_ms)
         if value is not None or after != before:
-            file.put_register(self.key, Cell(kept, encode_notes(after)))
-        self._noted = after
-        return Changed(kept, value is not None)
+            file.put_register(self.key, Cell(stored, encode_metadata(after)))
+        self._committed_metadata = after
+        return Changed(stored, value is not None)
 
-    def _after(self, before: Notes, value: bytes | None, now_ms: int) -> Notes:
+    def _updated_metadata(self, before: LockMetadata, value: bytes | None, now_ms: int) -> LockMetadata:
         state = state_of(value)
-        after = before.noted(state, now_ms)
-        if self.leaving is not None:
-            after = after.without(self.leaving)
-        wanted = self.wanted
-        if wanted is None:
+        after = before.with_grants(state, now_ms)
+        if self.leaving_token is not None:
+            after = after.without(self.leaving_token)
+        contender = self.contender
+        if contender is None:
             return after
-        if wanted.is_waiting and state.of_token(wanted.token) is None:
-            return after.heard(wanted.token, wanted.owner, now_ms)
-        return after.without(wanted.token)
+        if contender.is_waiting and state.of_token(contender.token) is None:
+            return after.with_heartbeat(contender.token, contender.owner, now_ms)
+        return after.without(contender.token)
 
 
 # -- waiting -----------------------------------------------------------------------------------------------------------
 
 
-class Wait:
+class FileLockWaiter:
     """One wish for a lock, until it is granted, or given up."""
 
     def __init__(
-        self, lock: Lock, register: LockRegister, watch: LeaseWatch, wish: Wish, wait_s: float, source: random.Random
+        self,
+        lock: Lock,
+        register: LockRegister,
+        leases: LeaseWatch,
+        request: Wish,
+        wait_s: float,
+        randomness: random.Random,
     ) -> None:
         self._lock = lock
         self._register = register
-        self._watch = watch
-        self._wish = wish
+        self._leases = leases
+        self._request = request
         self._wait_s = wait_s
-        self._random = source
-        self._began_s = watch.now_s
-        register.wanted = Wanted(wish.token, wish.owner, wait_s > 0)
+        self._random = randomness
+        self._started_s = leases.now_s
+        register.contender = Contender(request.token, request.owner, wait_s > 0)
 
-    async def granted(self, timeout_s: float) -> Grant:
+    async def acquire(self, timeout_s: float) -> Grant:
         """The grant. Raises LockHeld, RegisterError. timeout_s: for each step."""
         may_try_at_once = True
         while True:
-            grant = await self._tried(timeout_s)
+            grant = await self._try_acquire(timeout_s)
             if grant is not None:
                 return grant
             if may_try_at_once and self._is_ready():  # over, by what this try has learned of the lease
                 may_try_at_once = False
                 continue
-            if self._left_s() <= 0:
-                raise self._held()
-            await self._until_worth_a_try(timeout_s)
+            if self._remaining_s() <= 0:
+                raise self._lock_held_error()
+            await self._poll_until_ready(timeout_s)
             may_try_at_once = True
 
-    async def give_up(self, timeout_s: float) -> None:
+    async def cancel(self, timeout_s: float) -> None:
         """Leaves the line, and gives back what may have been granted. Raises RegisterError."""
-        self._register.wanted = None
-        self._register.leaving = self._wish.token
-        await self._lock.release(self._wish.token, timeout_s)
+        self._register.contender = None
+        self._register.leaving_token = self._request.token
+        await self._lock.release(self._request.token, timeout_s)
 
-    async def _tried(self, timeout_s: float) -> Grant | None:
+    async def _try_acquire(self, timeout_s: float) -> Grant | None:
         try:
-            return await self._lock.acquire(self._wish, timeout_s)
+            return await self._lock.acquire(self._request, timeout_s)
         except NotChanged as error:
-            if isinstance(error.why, FileBusy) and self._left_s() > 0:
+            if isinstance(error.why, FileBusy) and self._remaining_s() > 0:
                 return None
             raise
 
-    async def _until_worth_a_try(self, timeout_s: float) -> None:
-        while not self._is_ready() and (left_s := self._left_s()) > 0:
-            await asyncio.sleep(min(self._pause_s(), left_s))
+    async def _poll_until_ready(self, timeout_s: float) -> None:
+        while not self._is_ready() and (remaining_s := self._remaining_s()) > 0:
+            await asyncio.sleep(min(self._pause_s(), remaining_s))
             try:
                 await self._lock.look(timeout_s)
             except NotChanged as error:
                 if not isinstance(error.why, FileBusy):
                     raise
-            if self._register.notes.is_heartbeat_due(self._wish.token, self._register.now_ms()):
+            if self._register.metadata.is_heartbeat_due(self._request.token, self._register.now_ms()):
                 return
 
     def _is_ready(self) -> bool:
         """Whether a try made now would succeed, as far as was seen."""
         state = self._lock.state
-        if state is None or self._register.notes.place_of(self._wish.token) > 0:
+        if state is None or self._register.metadata.position(self._request.token) > 0:
             return False
-        return acquired(state, self._wish, self._watch.over(self._lock.key), 0) is not None
+        return acquired(state, self._request, self._leases.over(self._lock.key), 0) is not None
 
     def _pause_s(self) -> float:
-        place = self._register.notes.place_of(self._wish.token)
-        growing_s = FIRST_PAUSE_S * (1 + place) + (self._watch.now_s - self._began_s) * PAUSE_GROWTH
-        return min(growing_s, PAUSE_S_MAX if place == 0 else PAUSE_S_MAX_BEHIND) * self._random.uniform(0.5, 1.0)
+        position = self._register.metadata.position(self._request.token)
+        growing_s = FIRST_PAUSE_S * (1 + position) + (self._leases.now_s - self._started_s) * PAUSE_GROWTH
+        return min(growing_s, PAUSE_S_MAX if position == 0 else QUEUED_PAUSE_S_MAX) * self._random.uniform(0.5, 1.0)
 
-    def _left_s(self) -> float:
-        return self._began_s + self._wait_s - self._watch.now_s
+    def _remaining_s(self) -> float:
+        return self._started_s + self._wait_s - self._leases.now_s
 
-    def _held(self) -> Exception:
+    def _lock_held_error(self) -> Exception:
         state = self._lock.state
-        line = self._register.notes.line
+        queue = self._register.metadata.queue
         holders = [grant.owner for grant in state.grants] if state is not None else []
-        owner = next(iter(holders), None) or next((one.owner for one in line if one.token != self._wish.token), None)
-        permits = state.permits if state is not None and state.grants else self._wish.permits
-        return lock_held(owner, permits, self._wish.permits, self._watch.next_end_s(self._lock.key) or 0.0)
+        owner = next(iter(holders), None) or next(
+            (waiter.owner for waiter in queue if waiter.token != self._request.token), None
+        )
+        permits = state.permits if state is not None and state.grants else self._request.permits
+        return lock_held(owner, permits, self._request.permits, self._leases.next_end_s(self._lock.key) or 0.0)

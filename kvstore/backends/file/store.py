@@ -21,13 +21,19 @@ from kvstore.api.idempotency import fingerprints, legacy
 from kvstore.api.idempotency.fingerprints import Fingerprints
 from kvstore.api.limits import LIST_LIMIT_MAX
 from kvstore.backends import local_ops
-from kvstore.backends.events import News
+from kvstore.backends.events import EventBatch
 from kvstore.backends.file import entries, idempotency, watch
-from kvstore.backends.file.entries import Expired, storage_error
-from kvstore.backends.file.register import FileRegister, LeaseTimes, LockRegister, Wait, era_of_host
-from kvstore.backends.file.transaction_runner import Attempts
-from kvstore.backends.store import TIMEOUT_S, CallOptions, Part, Results
-from kvstore.backends.version_filter import Wanted, note_in_session
+from kvstore.backends.file.entries import NeedsWriteTransaction, storage_error
+from kvstore.backends.file.register import (
+    FileLeaseTracker,
+    FileLockWaiter,
+    FileRegister,
+    LockRegister,
+    monotonic_clock_id,
+)
+from kvstore.backends.file.transaction_runner import TransactionRunner
+from kvstore.backends.store import TIMEOUT_S, BatchResults, CallOptions, PageCount
+from kvstore.backends.version_filter import VersionFilter, record_in_session
 from kvstore.cluster.model.keys import KEY_BYTES_MAX
 from kvstore.cluster.model.locks import state as lock_state
 from kvstore.cluster.model.locks.lock import Lock
@@ -75,10 +81,10 @@ class FileStore:
         self._random = source or random.Random()
         self.timeout_s = timeout_s
         self._file = SharedFile(path)
-        self._attempts = Attempts(self._file, self._random)
+        self._runner = TransactionRunner(self._file, self._random)
         self._reads = 0
-        self._era = era_of_host()
-        self._times = LeaseTimes(self._clock)
+        self._era = monotonic_clock_id()
+        self._times = FileLeaseTracker(self._clock)
         self._cleaning: set[asyncio.Task[None]] = set()
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -94,13 +100,13 @@ class FileStore:
         """Closes the file, once what is under way is done."""
         while self._cleaning:
             await asyncio.wait(self._cleaning)
-        await self._attempts.close()
+        await self._runner.close()
 
     # -- keys and values -------------------------------------------------------------------------------------------
 
     async def read(self, what: values.Get, terms: CallOptions) -> values.Value | None:
         """The value; None where there is none."""
-        wanted = Wanted(what.key, terms)
+        wanted = VersionFilter(what.key, terms)
         self._reads += 1
         if self._reads % READS_PER_YIELD == 0:
             await asyncio.sleep(0)
@@ -111,7 +117,7 @@ class FileStore:
                 raise result
             assert not isinstance(result, values.Written)
             found = result
-        return await wanted.of(found, partial(self._read, Reading.last_version, terms.timeout_s))
+        return await wanted.apply(found, partial(self._read, Reading.last_version, terms.timeout_s))
 
     def read_direct(self, key: str, terms: CallOptions, may_queue: bool = True) -> values.Value | UnsetType | None:
         """See DirectReads. may_queue: whether to wait for the direct read of another thread."""
@@ -138,7 +144,7 @@ class FileStore:
         if isinstance(written, KvstoreError):
             raise written
         assert isinstance(written, values.Written)
-        note_in_session(terms, [written])
+        record_in_session(terms, [written])
         return written
 
     async def edit(self, what: values.Edit, terms: CallOptions) -> Any:
@@ -150,30 +156,32 @@ class FileStore:
     ) -> list[Any]:
         """All or nothing."""
         validation.require_strong("change that depends on the value", entries.level_of(terms), "written")
-        planned = local_ops.plan(compare, steps)
+        planned = local_ops.validate_transaction(compare, steps)
         is_read = not any(one.edit.writes for one in planned)
 
         def identify() -> Fingerprints:
-            return Fingerprints(fingerprints.of_edits(one[:2] for one in planned), legacy.file_transaction(planned))
+            return Fingerprints(
+                fingerprints.atomic_write_fingerprint(one[:2] for one in planned), legacy.file_transaction(planned)
+            )
 
         results = await self._once(identify, partial(entries.transact, planned), terms, is_read=is_read)
         if results and isinstance(results[0], KvstoreError):
             raise results[0]
-        note_in_session(terms, results)
+        record_in_session(terms, results)
         return results
 
-    async def count_part(self, prefix: str, after: str | None, terms: CallOptions) -> Part:
+    async def count_page(self, prefix: str, after: str | None, terms: CallOptions) -> PageCount:
         """Counts a page."""
         page = await self.page(prefix, after, LIST_LIMIT_MAX, terms, with_values=False)
         return len(page.entries), page.next
 
-    async def delete_part(self, prefix: str, after: str | None, terms: CallOptions) -> Part:
+    async def delete_page(self, prefix: str, after: str | None, terms: CallOptions) -> PageCount:
         """Deletes a page, within one transaction."""
         entries.level_of(terms)
-        bounds = local_ops.bounds(prefix, after)
+        bounds = local_ops.validate_page_bounds(prefix, after)
 
         def identify() -> Fingerprints:
-            return Fingerprints(fingerprints.of_prefix_delete(*bounds), legacy.file_prefix_delete(*bounds))
+            return Fingerprints(fingerprints.prefix_delete_fingerprint(*bounds), legacy.file_prefix_delete(*bounds))
 
         deleted, following = await self._once(identify, partial(entries.delete_page, *bounds), terms)
         return deleted, following
@@ -183,33 +191,35 @@ class FileStore:
     ) -> values.Page:
         """A part of the keys with this prefix."""
         entries.level_of(terms)
-        first, behind = local_ops.bounds(prefix, after)
+        first, behind = local_ops.validate_page_bounds(prefix, after)
         count = validation.limit(limit)
         now_ms = self._clock.wall_ms()
         return await self._settled(
             lambda file: entries.page(file, first, behind, count, with_values, now_ms), terms.timeout_s
         )
 
-    def changes(self, prefix: str, after: str | None, *, with_values: bool) -> AsyncGenerator[News]:
+    def changes(self, prefix: str, after: str | None, *, with_values: bool) -> AsyncGenerator[EventBatch]:
         """Whichever process makes them."""
         first = validation.text("prefix", prefix.encode(), KEY_BYTES_MAX, bytes_min=0)
         return watch.changes(partial(self._settled, timeout_s=None), self._clock, first, after, with_values)
 
-    async def batch(self, operations: Sequence[values.Operation], terms: CallOptions) -> Results:
+    async def batch(self, operations: Sequence[values.Operation], terms: CallOptions) -> BatchResults:
         """One result for each, in order, within one transaction."""
         steps = entries.steps_of(operations, entries.level_of(terms))
-        return await self._run_steps(steps, partial(fingerprints.of_batch, operations), terms)
+        return await self._run_steps(steps, partial(fingerprints.batch_fingerprint, operations), terms)
 
-    async def _carried_out(self, operation: values.Operation, terms: CallOptions) -> Results:
+    async def _carried_out(self, operation: values.Operation, terms: CallOptions) -> BatchResults:
         level = entries.level_of(terms)
         step = entries.step_of(operation, level)
         return await self._run_steps(
-            [step], lambda: fingerprints.of_edits([local_ops.alone(operation, level)[:2]]), terms
+            [step],
+            lambda: fingerprints.atomic_write_fingerprint([local_ops.validate_operation(operation, level)[:2]]),
+            terms,
         )
 
     async def _run_steps(
         self, steps: Sequence[entries.Step], versioned: Callable[[], bytes], terms: CallOptions
-    ) -> Results:
+    ) -> BatchResults:
         now_ms = self._clock.wall_ms()
         if not any(map(entries.may_change, steps)):
             return await self._settled(lambda file: entries.carry_out(file, steps, now_ms), terms.timeout_s)
@@ -227,13 +237,13 @@ class FileStore:
         if (key := terms.idempotency_key) is None:
             return await self._write(lambda file: work(file, self._clock.wall_ms()), terms.timeout_s, is_read=is_read)
         request = identify()
-        once = partial(idempotency.once, key, request, work)
+        once = partial(idempotency.run_once, key, request, work)
         try:
             return await self._write(lambda file: once(file, self._clock.wall_ms()), terms.timeout_s, is_read=is_read)
         except Unavailable:  # the file is locked, read-only or full, but a record in it may still be readable
             with suppress(StorageError):
                 if (
-                    results := await self._attempts.read(partial(idempotency.recorded, key, request), LOOKUP_S)
+                    results := await self._runner.read(partial(idempotency.recorded_results, key, request), LOOKUP_S)
                 ) is not None:
                     return results
             raise
@@ -249,12 +259,12 @@ class FileStore:
         wait_s = validation.total_wait_s(wait_s)
         wish = Wish(validation.owner("owner", owner), token_digest(token), ttl_ms, validation.permits(permits))
         lock, register = self._lock(name)
-        wait = Wait(lock, register, self._times, wish, wait_s, self._random)
+        wait = FileLockWaiter(lock, register, self._times, wish, wait_s, self._random)
         try:
-            grant = await wait.granted(self._deadline(timeout_s))
+            grant = await wait.acquire(self._deadline(timeout_s))
         except BaseException as error:
             if wait_s > 0 or not isinstance(error, LockHeld):
-                self._clean(wait.give_up(GIVE_UP_S))
+                self._clean(wait.cancel(GIVE_UP_S))
             if isinstance(error, RegisterError):
                 raise _register_error(error, False) from error
             raise
@@ -288,7 +298,7 @@ class FileStore:
         """All locks with this prefix that somebody holds."""
         validation.text("prefix", prefix.encode(), KEY_BYTES_MAX, bytes_min=0)
         first = lock_key(prefix)
-        bound = local_ops.end_of(first)
+        bound = local_ops.prefix_end(first)
         assert bound is not None
         shown: list[values.LockInfo] = []
         while True:
@@ -304,31 +314,31 @@ class FileStore:
         """Decides the vote if nobody has."""
         proposal = validation.proposal(validation.owner("candidate", candidate), msgspec.json.encode(value))
         voted = await self._stepped(self._vote(name).propose(proposal, self._deadline(timeout_s)))
-        return local_ops.decision_of(name, voted.decision, voted.is_new)
+        return local_ops.vote_result(name, voted.decision, voted.is_new)
 
     async def decision(self, name: str, *, timeout_s: float | None) -> values.Decision | None:
         """What the vote decided; None while nothing is."""
         decided = await self._stepped(self._vote(name).decision(self._deadline(timeout_s)), is_read=True)
-        return None if decided is None else local_ops.decision_of(name, decided, False)
+        return None if decided is None else local_ops.vote_result(name, decided, False)
 
     # ---------------------------------------------------------------------------------------------------------------
 
     async def _read(self, work: Callable[[Reading], T], timeout_s: float | None) -> T:
         try:
-            return await self._attempts.read(work, self._deadline(timeout_s))
+            return await self._runner.read(work, self._deadline(timeout_s))
         except StorageError as error:
             raise storage_error(error, is_read=True) from error
 
     async def _settled(self, work: Callable[[Reading], T], timeout_s: float | None) -> T:
         """Reads; only where a value is over by now, which is to be deleted first, does that take a change."""
-        with suppress(Expired):
+        with suppress(NeedsWriteTransaction):
             return await self._read(work, timeout_s)
         return await self._write(work, timeout_s, is_read=True)
 
     async def _write(self, work: Callable[[Writing], T], timeout_s: float | None, *, is_read: bool = False) -> T:
         """is_read: whether the caller has asked to read, and is told so if it fails."""
         try:
-            return await self._attempts.write(work, self._deadline(timeout_s))
+            return await self._runner.write(work, self._deadline(timeout_s))
         except StorageError as error:
             raise storage_error(error, is_read) from error
 
@@ -340,16 +350,16 @@ class FileStore:
 
     def _lock(self, name: str) -> tuple[Lock, LockRegister]:
         key = lock_key(validation.lock_name(name.encode()))
-        register = LockRegister(key, self._attempts, self._clock, self._era, self._times)
+        register = LockRegister(key, self._runner, self._clock, self._era, self._times)
         return Lock(key, register, self._times), register
 
     def _vote(self, name: str) -> Vote:
-        return Vote(FileRegister(vote_key(validation.lock_name(name.encode())), self._attempts, self._clock))
+        return Vote(FileRegister(vote_key(validation.lock_name(name.encode())), self._runner, self._clock))
 
     def _shown(self, key: bytes, cell: Cell) -> values.LockInfo | None:
         """The lock that the cell holds, without grants that are over: whoever comes may take them."""
-        register = LockRegister(key, self._attempts, self._clock, self._era, self._times)
-        register.saw(cell)
+        register = LockRegister(key, self._runner, self._clock, self._era, self._times)
+        register.observe(cell)
         state: LockState = lock_state.decode(cell.value)
         self._times.saw(key, state)
         over = self._times.over(key)
@@ -361,7 +371,7 @@ class FileStore:
         if not holders:
             return None
         first = holders[0]
-        waiters = len(register.notes.line)
+        waiters = len(register.metadata.queue)
         return values.LockInfo(
             name_of_lock(key), first.owner, state.fence, first.ttl, first.expires_in, waiters, state.permits, holders
         )

@@ -23,7 +23,7 @@ T = TypeVar("T")
 LONGEST_PAUSE_S = 0.01
 """Between the first tries: a few ordinary commits of others."""
 SHORTEST_PAUSE_S = 0.0005
-PATIENCE_S = 0.2
+PAUSE_DECAY_S = 0.2
 """How long somebody waits until pauses are at their shortest."""
 
 
@@ -36,24 +36,24 @@ class _Worker:
         self.writes = WriteQueue(file, self.thread.submit)
 
 
-class Attempts:
+class TransactionRunner:
     """A file's transactions, carried out one after another by one thread."""
 
-    def __init__(self, file: SharedFile, source: random.Random | None = None) -> None:
+    def __init__(self, file: SharedFile, randomness: random.Random | None = None) -> None:
         self._file = file
-        self._random = source or random.Random()
+        self._random = randomness or random.Random()
         self._worker: _Worker | None = None
 
     async def read(self, work: Callable[[Reading], T], timeout_s: float) -> T:
         """See SharedFile.read. Raises FileBusy when the time is over."""
-        return await self._carry_out(lambda worker: worker.thread.submit(self._file.read, work), timeout_s)
+        return await self._run_with_retries(lambda worker: worker.thread.submit(self._file.read, work), timeout_s)
 
     async def write(self, work: Callable[[Writing], T], timeout_s: float) -> T:
         """See SharedFile.write. Concurrent writes share a commit. Raises FileBusy when the time is over.
 
         Cancelling does not undo it: a transaction that is under way is finished.
         """
-        return await self._carry_out(lambda worker: worker.writes.submit(work), timeout_s)
+        return await self._run_with_retries(lambda worker: worker.writes.submit(work), timeout_s)
 
     async def close(self) -> None:
         """Closes the file, behind what is under way."""
@@ -68,35 +68,37 @@ class Attempts:
         await asyncio.shield(closing)
         thread.shutdown(wait=False)
 
-    async def _carry_out(self, submit: Callable[[_Worker], Future[T]], timeout_s: float) -> T:
+    async def _run_with_retries(self, submit: Callable[[_Worker], Future[T]], timeout_s: float) -> T:
         now_s = asyncio.get_running_loop().time
-        began_s = now_s()
-        first: FileBusy | None = None
+        started_s = now_s()
+        first_error: FileBusy | None = None
         while True:
             try:
-                return await self._once(submit, began_s + timeout_s - now_s())
+                return await self._run_once(submit, started_s + timeout_s - now_s())
             except FileBusy as busy:
-                first = first or busy  # of those in the end, the last may not have got as far as to the file
-                left_s = began_s + timeout_s - now_s()
-                if left_s <= 0:
-                    raise first from None
-                await asyncio.sleep(min(self._pause_s(now_s() - began_s), left_s))
+                first_error = (
+                    first_error or busy
+                )  # of those in the end, the last may not have got as far as to the file
+                remaining_s = started_s + timeout_s - now_s()
+                if remaining_s <= 0:
+                    raise first_error from None
+                await asyncio.sleep(min(self._pause_s(now_s() - started_s), remaining_s))
 
     def _pause_s(self, waited_s: float) -> float:
-        longest_s = max(LONGEST_PAUSE_S * (1 - waited_s / PATIENCE_S), SHORTEST_PAUSE_S)
+        longest_s = max(LONGEST_PAUSE_S * (1 - waited_s / PAUSE_DECAY_S), SHORTEST_PAUSE_S)
         return self._random.uniform(SHORTEST_PAUSE_S / 2, longest_s)
 
-    async def _once(self, submit: Callable[[_Worker], Future[T]], timeout_s: float) -> T:
+    async def _run_once(self, submit: Callable[[_Worker], Future[T]], timeout_s: float) -> T:
         if self._worker is None or self._worker.pid != os.getpid():  # a child inherits the object, but not its thread
             self._worker = _Worker(self._file)
         future = submit(self._worker)
-        ended = asyncio.wrap_future(future)
+        finished = asyncio.wrap_future(future)
         try:
-            await asyncio.wait([ended], timeout=max(timeout_s, 0))
+            await asyncio.wait([finished], timeout=max(timeout_s, 0))
         except asyncio.CancelledError:
             future.cancel()  # does nothing to what has begun
-            ended.cancel()  # or asyncio logs the error that nobody waits for
+            finished.cancel()  # or asyncio logs the error that nobody waits for
             raise
-        if not ended.done() and future.cancel():
+        if not finished.done() and future.cancel():
             raise FileBusy("other calls of this process were not done with the file in time; nothing was begun")
-        return await ended  # it has begun, and does not last
+        return await finished  # it has begun, and does not last

@@ -9,7 +9,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
-from kvstore.backends.events import Event, News
+from kvstore.backends.events import Event, EventBatch
 from kvstore.backends.file import entries
 from kvstore.cluster.runtime.clock import Clock
 from kvstore.errors import ReadTimedOut
@@ -18,72 +18,72 @@ from kvstore.storage.shared_file.changes import KEPT, Mark
 from kvstore.storage.shared_file.errors import EntryDamaged
 from kvstore.storage.shared_file.transaction import Reading, Writing
 
-LOOK_S = 0.025
-LOOK_TIMEOUT_S = 2.0
+POLL_S = 0.025
+POLL_TIMEOUT_S = 2.0
 """A watch that can't read the file for this long reports an outage."""
-AT_ONCE = 100
-_ID = re.compile("([0-9a-f]{1,15})-([0-9a-f]{1,8})")
-Settled = Callable[..., Awaitable[Any]]
+POLL_CHANGES_MAX = 100
+_EVENT_ID = re.compile("([0-9a-f]{1,15})-([0-9a-f]{1,8})")
+RunRead = Callable[..., Awaitable[Any]]
 """Runs work in a transaction within `timeout_s`. Work that raises Expired runs again in one that may write."""
 
 
 async def changes(
-    settled: Settled, clock: Clock, prefix: bytes, after: str | None, with_values: bool
-) -> AsyncGenerator[News]:
+    run_read: RunRead, clock: Clock, prefix: bytes, after: str | None, with_values: bool
+) -> AsyncGenerator[EventBatch]:
     """See Store.changes."""
-    mark = newest = await settled(partial(_begin, clock.wall_ms()))
+    position = newest = await run_read(partial(_start_log, clock.wall_ms()))
     if after:
-        parts = _ID.fullmatch(after)
-        mark = (int(parts[1], 16), int(parts[2], 16)) if parts else (0, 0)
-    yield News((), id=_id_of(mark), is_current=mark == newest)
+        parts = _EVENT_ID.fullmatch(after)
+        position = (int(parts[1], 16), int(parts[2], 16)) if parts else (0, 0)
+    yield EventBatch((), id=_event_id(position), is_current=position == newest)
     is_blocked = False
     while True:
-        before = mark
+        previous = position
         try:
-            mark, news = await settled(
-                partial(_look, prefix, with_values, mark, clock.wall_ms()), timeout_s=LOOK_TIMEOUT_S
+            position, batch = await run_read(
+                partial(_poll, prefix, with_values, position, clock.wall_ms()), timeout_s=POLL_TIMEOUT_S
             )
         except ReadTimedOut as error:  # another process holds the file
             is_blocked = True
-            yield News((), id=_id_of(mark), error=error)
+            yield EventBatch((), id=_event_id(position), error=error)
             continue
-        if mark == before and not is_blocked:
-            await asyncio.sleep(LOOK_S)
+        if position == previous and not is_blocked:
+            await asyncio.sleep(POLL_S)
         else:
             is_blocked = False
-            yield News(news.events, news.is_reset, _id_of(mark), is_current=mark[0] >= newest[0])
+            yield EventBatch(batch.events, batch.is_reset, _event_id(position), is_current=position[0] >= newest[0])
 
 
-def _id_of(mark: Mark) -> str:
-    return "{:x}-{:x}".format(*mark)
+def _event_id(position: Mark) -> str:
+    return "{:x}-{:x}".format(*position)
 
 
-def _begin(now_ms: int, file: Reading) -> Mark:
-    _expire(file, now_ms, KEPT)
+def _start_log(now_ms: int, file: Reading) -> Mark:
+    _delete_expired(file, now_ms, KEPT)
     if not file.changes.are_noted:
         if not isinstance(file, Writing):
-            raise entries.Expired
+            raise entries.NeedsWriteTransaction
         file.changes.begin(file.next_version(now_ms))
         file.is_dirty = True
     return file.changes.last()
 
 
-def _expire(file: Reading, now_ms: int, at_once: int) -> None:
-    for key in file.expired(now_ms, at_once):
+def _delete_expired(file: Reading, now_ms: int, limit: int) -> None:
+    for key in file.expired(now_ms, limit):
         if not isinstance(file, Writing):
-            raise entries.Expired
+            raise entries.NeedsWriteTransaction
         with suppress(EntryDamaged):  # whoever asks for it will be told
-            entries.settle(file, [key], now_ms)
+            entries.delete_expired(file, [key], now_ms)
 
 
-def _look(prefix: bytes, with_values: bool, mark: Mark, now_ms: int, file: Reading) -> tuple[Mark, News]:
+def _poll(prefix: bytes, with_values: bool, position: Mark, now_ms: int, file: Reading) -> tuple[Mark, EventBatch]:
     if not file.changes.are_noted:  # the file was overwritten with a copy from before its first watch
-        return _begin(now_ms, file), News((), is_reset=True)
-    _expire(file, now_ms, AT_ONCE)
-    if (found := file.changes.behind(mark, AT_ONCE)) is None:
-        return file.changes.last(), News((), is_reset=True)
+        return _start_log(now_ms, file), EventBatch((), is_reset=True)
+    _delete_expired(file, now_ms, POLL_CHANGES_MAX)
+    if (found := file.changes.behind(position, POLL_CHANGES_MAX)) is None:
+        return file.changes.last(), EventBatch((), is_reset=True)
     events = []
-    for place, change in found:
+    for change_position, change in found:
         if not change.key[0] or not change.key.startswith(prefix):
             continue
         value = change.value if with_values else None
@@ -92,5 +92,7 @@ def _look(prefix: bytes, with_values: bool, mark: Mark, now_ms: int, file: Readi
             if record is None or record.value is None or record.version != change.version:
                 continue  # a later change tells
             value = record.value
-        events.append(Event(change.key.decode(), change.kind, version_text(change.version), value, _id_of(place)))
-    return found[-1][0] if found else mark, News(events)
+        events.append(
+            Event(change.key.decode(), change.kind, version_text(change.version), value, _event_id(change_position))
+        )
+    return found[-1][0] if found else position, EventBatch(events)

@@ -11,7 +11,7 @@ from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing, suppress
 from math import inf
 
-from kvstore.backends.events import News
+from kvstore.backends.events import EventBatch
 from kvstore.cluster.runtime.tasks import Tasks, until
 from kvstore.errors import ReadTimedOut
 from kvstore.tools.copy.endpoint import MAY_PASS, NO_PROBE, PAUSE_S, Side, is_probe
@@ -86,7 +86,7 @@ class Changed:
         self._note(await anext(stream))
         self._tasks.spawn(self._listen(stream), "watch the source")
 
-    async def _listen(self, stream: AsyncGenerator[News]) -> None:
+    async def _listen(self, stream: AsyncGenerator[EventBatch]) -> None:
         try:
             async with aclosing(stream):
                 async for news in stream:
@@ -94,7 +94,7 @@ class Changed:
         except Exception as error:
             self._failure = error
 
-    def _note(self, news: News) -> None:
+    def _note(self, news: EventBatch) -> None:
         for key in {event.key for event in news.events} - self._keys:
             (self._probes if is_probe(key) else self._keys).add(key)
             self._bytes += KEY_BYTES + len(key)

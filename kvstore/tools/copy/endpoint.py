@@ -18,7 +18,7 @@ from typing import TypeVar
 
 from kvstore import errors
 from kvstore.api.limits import LIST_LIMIT_MAX, TTL_S_MIN
-from kvstore.backends.store import CallOptions, Results, Store
+from kvstore.backends.store import BatchResults, CallOptions, Store
 from kvstore.errors import KvstoreError
 from kvstore.tools.copy.pairs import Item, Pages, Pair
 from kvstore.values import Delete, Entry, Get, Put, Value
@@ -81,7 +81,7 @@ class Side:
         after = None
         terms = CallOptions("weak", timeout_s=TRY_S)
         while True:
-            some, after = await self._patiently(partial(self.store.count_part, self.prefix, after, terms))
+            some, after = await self._patiently(partial(self.store.count_page, self.prefix, after, terms))
             total += some
             if after is None:
                 return total
@@ -160,7 +160,7 @@ class Side:
             if pair.wanted and pair.difference:
                 left[key] = pair
 
-    async def _sent(self, operations: list[Put | Delete]) -> Results:
+    async def _sent(self, operations: list[Put | Delete]) -> BatchResults:
         """What is too large together goes in halves; alone a value needs no room for JSON."""
         half = len(operations) // 2
         try:

@@ -8,7 +8,7 @@ from pathlib import Path
 from msgspec import json, msgpack
 
 from kvstore.api.idempotency.fingerprints import Fingerprints
-from kvstore.backends.engines.idempotency import _Kept
+from kvstore.backends.engines.idempotency import _StoredRecord
 from kvstore.backends.file import idempotency
 from kvstore.cluster.model.keys import REGISTER
 from kvstore.server.http.idempotency.batches import _Note
@@ -26,13 +26,17 @@ def test_the_idempotency_record_of_a_batch_is_read_as_it_was_written() -> None:
 
 def test_the_idempotency_record_on_etcd_is_read_as_it_was_written() -> None:
     written = b'{"attempt":1,"asked":"6c","results":[7],"fingerprint":"76"}'
-    assert json.decode(written, type=_Kept) == _Kept(1, asked="6c", results=[7], fingerprint="76")
+    assert json.decode(written, type=_StoredRecord) == _StoredRecord(
+        1, legacy_fingerprint="6c", results=[7], fingerprint="76"
+    )
 
 
 def test_a_file_stores_the_versioned_fingerprint_in_a_second_register(tmp_path: Path) -> None:
     file = SharedFile(tmp_path / "file.db")
     try:
-        file.write(lambda writing: idempotency.once("order-7", Fingerprints(b"v", b"l"), lambda *_: [7], writing, 0))
+        file.write(
+            lambda writing: idempotency.run_once("order-7", Fingerprints(b"v", b"l"), lambda *_: [7], writing, 0)
+        )
         stored = dict(file.read(lambda reading: reading.registers(REGISTER + b"answer/", REGISTER + b"answer0", 10)))
     finally:
         file.close()

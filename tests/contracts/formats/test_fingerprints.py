@@ -31,10 +31,10 @@ def test_version_1_fingerprints_do_not_change():
     edits = [(b"k", Edit(action)) for action in actions]
     edits.append((b"k", Edit(Append(b"v", "t", 9), Condition(ConditionKind.IF_VERSION, 7), b"e", KeyFence("l", 1), 5)))
     found = [
-        fingerprints.of_edits(edits, (frozenset({9, 1}), 3, "*")),
-        fingerprints.of_batch([Put("k", b"v", None, ttl=1.5), Get("k", Fence("l", 1)), Delete("k")]),
-        fingerprints.of_prefix_delete(b"p", b"a"),
-        fingerprints.of_http_request(HttpRequest("DELETE", "/v1/kv", None, ("p", "", 0, False), b"")),
+        fingerprints.atomic_write_fingerprint(edits, (frozenset({9, 1}), 3, "*")),
+        fingerprints.batch_fingerprint([Put("k", b"v", None, ttl=1.5), Get("k", Fence("l", 1)), Delete("k")]),
+        fingerprints.prefix_delete_fingerprint(b"p", b"a"),
+        fingerprints.http_request_fingerprint(HttpRequest("DELETE", "/v1/kv", None, ("p", "", 0, False), b"")),
     ]
     assert [one.hex() for one in found] == [
         "01474ceb795521ab46d1d1d080ce9496a7",

@@ -19,7 +19,7 @@ from aiohttp.test_utils import RawTestServer
 import kvstore
 from kvstore import Client, Incr, Put
 from kvstore.backends.credentials import NOBODY
-from kvstore.backends.engines.address import engine_at
+from kvstore.backends.engines.address import resolve_engine
 from kvstore.backends.engines.etcd import Etcd
 from kvstore.client.stores import store_at
 from kvstore.tls.authority import Authority
@@ -47,12 +47,12 @@ def db(etcd: EtcdCluster) -> Iterator[Client]:
 @pytest.fixture
 def patient(monkeypatch: pytest.MonkeyPatch) -> None:
     """A refusal that follows a try which was given up is an unknown outcome: a slow machine must not make one."""
-    monkeypatch.setattr("kvstore.backends.engines.calls.PATIENCE_S", 30)
+    monkeypatch.setattr("kvstore.backends.engines.calls.ATTEMPT_TIMEOUT_S", 30)
 
 
 @pytest.mark.parametrize("texts", [["etcd://a,[::1]:9"], ["etcd://a/", "[::1]:9"], [" ETCD://A, etcd://[::1]:9\n"]])
 def test_addresses_as_people_write_them(texts: list[str]) -> None:
-    assert engine_at(texts, NOBODY)[1].members == (("a", None), ("::1", 9))
+    assert resolve_engine(texts, NOBODY)[1].members == (("a", None), ("::1", 9))
 
 
 @pytest.mark.parametrize("text", ["etcd://", "etcd://a/b", "etcd://a,http://b", "ectd://a", "etcd://u:secret,x@a"])

@@ -108,7 +108,7 @@ def test_a_watch_reports_each_expiry_once_although_nobody_reads_the_key(
     monkeypatch.setattr("kvstore.backends.engines.expiry.TRACKED_MAX", 2)
     monkeypatch.setattr("kvstore.backends.engines.expiry.GRACE_MS", 0)
     monkeypatch.setattr("kvstore.backends.engines.expiry.POLL_S", 0)
-    monkeypatch.setattr("kvstore.backends.engines.etcd.QUIET_S", 0.5)
+    monkeypatch.setattr("kvstore.backends.engines.etcd.WATCH_IDLE_S", 0.5)
     versions = {key: put_with_long_lease(etcd, key, expires_in=0.5) for key in "abcde"}
     put_with_long_lease(etcd, "replaced", expires_in=0.5)
     db.put("replaced", "no ttl")

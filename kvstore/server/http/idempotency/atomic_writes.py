@@ -6,7 +6,12 @@ from collections.abc import Callable, Sequence
 from functools import partial
 
 from kvstore.api.idempotency import legacy
-from kvstore.api.idempotency.fingerprints import Fingerprints, Match, cannot_compare, of_edits
+from kvstore.api.idempotency.fingerprints import (
+    FingerprintMatch,
+    Fingerprints,
+    atomic_write_fingerprint,
+    incomparable_record_error,
+)
 from kvstore.cluster.model.intents import Applied, decision_of
 from kvstore.cluster.model.operations import Edit
 from kvstore.cluster.transactions.outcomes import Ended, NameReused
@@ -39,7 +44,9 @@ def _fingerprints(
         return None
     own = at_limit(visit.service.value_bytes_max)
     limits = legacy.value_limits(edits)
-    return Fingerprints(of_edits(edits, conditions), own, lambda: map(at_limit, limits), is_exhaustive=not limits)
+    return Fingerprints(
+        atomic_write_fingerprint(edits, conditions), own, lambda: map(at_limit, limits), is_exhaustive=not limits
+    )
 
 
 async def read(visit: RequestContext, first_key: bytes) -> NameReused:
@@ -57,9 +64,9 @@ def replay(visit: RequestContext, found: NameReused, request: Fingerprints, edit
     answer = found.verdict.answer
     visit.has_record = visit.is_compared = True
     match = request.match(verdict.versioned_fingerprint, verdict.fingerprint)
-    if match is Match.SAME:
+    if match is FingerprintMatch.SAME:
         return Ended(answer, found.replicas, is_replay=True)
-    if match is Match.UNSURE and isinstance(answer, Applied) and len(answer.results) == edit_count:
-        error = cannot_compare()
+    if match is FingerprintMatch.UNSURE and isinstance(answer, Applied) and len(answer.results) == edit_count:
+        error = incomparable_record_error()
         raise Problem(error.code, error.detail, outcome="unknown")
     raise reused()

@@ -20,7 +20,7 @@ from msgspec.structs import replace
 
 from kvstore.api import request_ids
 from kvstore.api.idempotency import legacy
-from kvstore.api.idempotency.fingerprints import Fingerprints, Match, of_http_request
+from kvstore.api.idempotency.fingerprints import FingerprintMatch, Fingerprints, http_request_fingerprint
 from kvstore.api.paths import BATCH, GETSET, LISTING, RANDOM_KEY
 from kvstore.api.validation import bad
 from kvstore.cluster.model import requests
@@ -132,7 +132,9 @@ def _fingerprints_of(visit: RequestContext, body: bytes) -> Fingerprints:
     page = (choice.prefix, choice.after, choice.limit, choice.all) if path == LISTING else None
     request = legacy.HttpRequest(head.method, path, head.headers.get("KV-Lock-Token"), page, body)
     at_level = partial(legacy.cluster_request, request)
-    return Fingerprints(of_http_request(request), at_level(choice.level.value), lambda: map(at_level, legacy.LEVELS))
+    return Fingerprints(
+        http_request_fingerprint(request), at_level(choice.level.value), lambda: map(at_level, legacy.LEVELS)
+    )
 
 
 class _Memory:
@@ -159,7 +161,7 @@ class _Memory:
 
     def _response_in(self, note: _Note) -> Answer | None:
         """Return the recorded response, or None while the first request runs. Raises Problem for another request."""
-        if self._request.match(note.versioned_fingerprint, note.fingerprint) is not Match.SAME:
+        if self._request.match(note.versioned_fingerprint, note.fingerprint) is not FingerprintMatch.SAME:
             raise reused()
         return Answer(note.status, note.headers + REPLAYED, zlib.decompress(note.packed_body)) if note.status else None
 

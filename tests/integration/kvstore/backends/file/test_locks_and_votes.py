@@ -10,7 +10,7 @@ import pytest
 import kvstore
 from kvstore import Fence
 from kvstore.backends.file import register
-from kvstore.backends.file.register import Notes, era_of_host
+from kvstore.backends.file.register import LockMetadata, monotonic_clock_id
 from kvstore.backends.file.store import FileStore
 from kvstore.client.async_client import AsyncClient
 from kvstore.cluster.model.locks.state import Grant, LockState, token_digest
@@ -179,7 +179,7 @@ async def test_after_a_reboot_a_lease_is_watched_from_when_it_is_first_seen(
     await dead.open()
     await dead.acquire("l", owner="dead", ttl_s=10, wait_s=0, permits=1, timeout_s=None)
     await dead.close()
-    monkeypatch.setattr("kvstore.backends.file.store.era_of_host", lambda: "another boot")
+    monkeypatch.setattr("kvstore.backends.file.store.monotonic_clock_id", lambda: "another boot")
     clock.monotonic_shift_s += 1_000
     for passed_s in (0, 9, 1.2):
         clock.monotonic_shift_s += passed_s
@@ -332,27 +332,27 @@ TOKENS = [token_digest(str(number)) for number in range(4)]
 def test_a_grant_stands_since_it_was_first_noted_and_a_renewal_begins_anew() -> None:
     grant = Grant("me", TOKENS[0], 5, 10_000)
     state = LockState(5, 1, (grant,))
-    first = register.decode_notes(None, "era", 100).noted(state, 100)
-    assert first.noted(state, 900) == first
+    first = register.decode_metadata(None, "era", 100).with_grants(state, 100)
+    assert first.with_grants(state, 900) == first
     renewed = LockState(5, 1, (Grant("me", TOKENS[0], 5, 10_000, 1),))
-    assert first.noted(renewed, 900).since() == {(5, 1): 900}
-    assert first.noted(LockState(5), 900).since() == {}
-    kept = register.decode_notes(register.encode_notes(first), "era", 2_000)
-    assert kept.since() == {(5, 0): 100}
-    assert register.decode_notes(register.encode_notes(first), "another", 2_000) == Notes("another")
+    assert first.with_grants(renewed, 900).lease_starts_ms() == {(5, 1): 900}
+    assert first.with_grants(LockState(5), 900).lease_starts_ms() == {}
+    kept = register.decode_metadata(register.encode_metadata(first), "era", 2_000)
+    assert kept.lease_starts_ms() == {(5, 0): 100}
+    assert register.decode_metadata(register.encode_metadata(first), "another", 2_000) == LockMetadata("another")
 
 
 def test_the_line_keeps_its_order_and_forgets_the_silent() -> None:
-    line = register.decode_notes(None, "era", 0)
+    line = register.decode_metadata(None, "era", 0)
     for place, token in enumerate(TOKENS[:3]):
-        line = line.heard(token, "", place)
-    assert [line.place_of(token) for token in TOKENS] == [0, 1, 2, 3]
-    assert line.heard(TOKENS[0], "", register.HEARTBEAT_MS - 1) is line
-    later = line.heard(TOKENS[1], "", register.SILENT_MS)
-    late = register.decode_notes(register.encode_notes(later), "era", register.SILENT_MS + 3)
-    assert [one.token for one in late.line] == [TOKENS[1]]
-    assert late.without(TOKENS[1]).line == ()
+        line = line.with_heartbeat(token, "", place)
+    assert [line.position(token) for token in TOKENS] == [0, 1, 2, 3]
+    assert line.with_heartbeat(TOKENS[0], "", register.HEARTBEAT_MS - 1) is line
+    later = line.with_heartbeat(TOKENS[1], "", register.WAITER_TIMEOUT_MS)
+    late = register.decode_metadata(register.encode_metadata(later), "era", register.WAITER_TIMEOUT_MS + 3)
+    assert [one.token for one in late.queue] == [TOKENS[1]]
+    assert late.without(TOKENS[1]).queue == ()
 
 
 def test_processes_of_one_boot_agree_on_the_era() -> None:
-    assert era_of_host() == era_of_host()
+    assert monotonic_clock_id() == monotonic_clock_id()

@@ -25,7 +25,7 @@ from typing import Any
 
 import kvstore
 from kvstore.backends.file.register import FileRegister
-from kvstore.backends.file.transaction_runner import Attempts
+from kvstore.backends.file.transaction_runner import TransactionRunner
 from kvstore.cluster.runtime.clock import SystemClock
 from kvstore.storage.shared_file.file import SharedFile
 
@@ -91,7 +91,7 @@ class Worker:
         self.tell("done")
 
     async def _change(self) -> None:
-        attempts = Attempts(SharedFile(self._file))
+        attempts = TransactionRunner(SharedFile(self._file))
         register = FileRegister(REGISTER, attempts, SystemClock())
         for _ in range(INCREMENTS):
             await register.change(lambda value, _: b"%d" % (int(value or b"0") + 1), timeout_s=30)
