@@ -17,16 +17,16 @@ import structlog
 
 from kvstore.cluster.coordination.coordinator import Coordinator
 from kvstore.cluster.coordination.driver import BUDGET_SHARE, ProtocolContext
-from kvstore.cluster.coordination.hints import BYTES_MAX, Hints
+from kvstore.cluster.coordination.hints import BYTES_MAX, HintedHandoff
 from kvstore.cluster.coordination.reading.at_least import read_at_least
-from kvstore.cluster.coordination.reading.listing import Listing
+from kvstore.cluster.coordination.reading.listing import KeyLister
 from kvstore.cluster.coordination.reading.sizes import ValueSizes
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.coordination.writing.contention import ContentionTracker
-from kvstore.cluster.coordination.writing.displaced_writes import MergeBack
-from kvstore.cluster.coordination.writing.forwarding import Forwards
+from kvstore.cluster.coordination.writing.displaced_writes import DisplacedWrites
+from kvstore.cluster.coordination.writing.forwarding import ForwardHandler
 from kvstore.cluster.coordination.writing.primary import Primary
-from kvstore.cluster.coordination.writing.primary_handoff import Succession
+from kvstore.cluster.coordination.writing.primary_handoff import PrimaryHandoff
 from kvstore.cluster.coordination.writing.unprepared import UnpreparedPuts
 from kvstore.cluster.coordination.writing.weak_writes import WeakWriter
 from kvstore.cluster.heartbeats import Heartbeats
@@ -134,8 +134,8 @@ class ClusterNode:
         clock: Clock,
         random: Random,
         tasks: Tasks,
-        place: str = "",
-        folder: str | None = None,
+        directory_identity: str = "",
+        data_directory: str | None = None,
         cache_bytes_max: int,
         clock_offset_max_s: float,
         disk_reserve_bytes: int = RESERVE_BYTES,
@@ -144,7 +144,7 @@ class ClusterNode:
         anti_entropy_interval_s: float = INTERVAL_S,
         purge_after_s: float = PURGE_AFTER_S,
         move_bytes_per_s: int = BYTES_PER_S,
-        enter: Callable[[Topology], None] = lambda topology: None,
+        switch_topology: Callable[[Topology], None] = lambda topology: None,
         recorder: Recorder | None = None,
     ) -> None:
         """The engine is open, and `commits` writes to it. place: what no copy of its folder shares; see PLACE.
@@ -160,13 +160,13 @@ class ClusterNode:
         self._transport = transport
         self._clock = clock
         self._tasks = tasks
-        self._enter = enter
+        self._enter = switch_topology
         ceiling_ms = int(engine.facts.get(CLOCK_CEILING, b"0"))
         self.ballots = BallotClock(clock, node_id, ceiling_ms, self._reserve)
-        self.fitness = NodeHealth()
-        self.roster = PeerHealth(transport.is_alive, node_id, self.fitness)
+        self.health = NodeHealth()
+        self.peer_health = PeerHealth(transport.is_alive, node_id, self.health)
         self.trees = HashTrees(topology().partitions, engine.leaves)
-        self.marks = PartitionWatermarks(self.trees.partition_of, engine.facts)
+        self.watermarks = PartitionWatermarks(self.trees.partition_of, engine.facts)
         self.replica = Replica(
             engine,
             commits,
@@ -174,16 +174,16 @@ class ClusterNode:
             tasks,
             cache_bytes_max=cache_bytes_max,
             trees=self.trees,
-            marks=self.marks,
-            fitness=self.fitness,
+            marks=self.watermarks,
+            fitness=self.health,
             on_kept_aside=self._on_kept_aside,
         )
-        self.context = ProtocolContext(transport, self.ballots, clock, random, self.roster)
+        self.context = ProtocolContext(transport, self.ballots, clock, random, self.peer_health)
         self.context.epoch = topology().epoch
         self.tracer = Tracer(self.context, recorder or Recorder(), topology, node_id)
         self.prepared = PreparedBallots(self.replica.peek, self._expired_up_to)
         self._company = ContentionTracker(node_id, clock.monotonic_s, self.replica.weak_accepts)
-        self.fitness.on_fit = self._on_fit
+        self.health.on_fit = self._on_fit
         self._in_touch_s = inf
         """When this node ran last and saw a majority; nothing is late before the first beat."""
         self.primary = Primary(
@@ -196,9 +196,9 @@ class ClusterNode:
             floor_of=self._floor_of,
             known_state=self.replica.peek_or_new,
         )
-        self.forwards = Forwards(self.primary, self.fitness, topology, node_id, clock)
-        self.merge_back = MergeBack(self.context, topology, commits.forget)
-        self.hints = Hints(
+        self.forward_handler = ForwardHandler(self.primary, self.health, topology, node_id, clock)
+        self.displaced_writes = DisplacedWrites(self.context, topology, commits.forget)
+        self.hints = HintedHandoff(
             self.context,
             engine,
             commits,
@@ -207,7 +207,7 @@ class ClusterNode:
             own_id=node_id,
             partition_of=self.trees.partition_of,
             keep_aside=self.replica.states.keep_aside,
-            kept_aside=lambda: (len(self.merge_back), self.merge_back.size_bytes),
+            kept_aside=lambda: (len(self.displaced_writes), self.displaced_writes.size_bytes),
             bytes_max=hints_bytes_max,
         )
         self.weak_writer = WeakWriter(
@@ -220,11 +220,11 @@ class ClusterNode:
             clock_offset_max_s=clock_offset_max_s,
         )
         self.coordinator = Coordinator(
-            self.context, self.replica, self.fitness, topology, node_id, self.weak_writer, self.primary
+            self.context, self.replica, self.health, topology, node_id, self.weak_writer, self.primary
         )
         self.context.submit = self.coordinator.submit_one
-        self._succession = Succession(self.context, self.primary, self.coordinator.submit, topology, node_id, tasks)
-        self.page = Listing(self.context, self.coordinator.read, topology, node_id).page
+        self._succession = PrimaryHandoff(self.context, self.primary, self.coordinator.submit, topology, node_id, tasks)
+        self.page = KeyLister(self.context, self.coordinator.read, topology, node_id).page
         self.write = self.coordinator.write
         self.begin_write = self.coordinator.begin_write
         self.begin_writes = self.coordinator.begin_writes
@@ -238,52 +238,67 @@ class ClusterNode:
             read=self.coordinator.read,
             page=self.page,
         )
-        self.disk_watch = DiskWatch(engine, commits, self.fitness, tasks, disk_reserve_bytes)
-        self.wall_watch = WallWatch(clock, self.ballots, self.fitness, topology, node_id, clock_offset_max_s)
+        self.disk_monitor = DiskWatch(engine, commits, self.health, tasks, disk_reserve_bytes)
+        self.clock_monitor = WallWatch(clock, self.ballots, self.health, topology, node_id, clock_offset_max_s)
         parts = NodeServices(
-            self.context, self.replica, engine, commits, self.marks, self.trees, self.fitness, tasks, topology, node_id
+            self.context,
+            self.replica,
+            engine,
+            commits,
+            self.watermarks,
+            self.trees,
+            self.health,
+            tasks,
+            topology,
+            node_id,
         )
-        self.transactions = Transactions(parts, self.coordinator, self.primary.lines)
+        self.transactions = Transactions(parts, self.coordinator, self.primary.intent_waiters)
         self.sizes = ValueSizes(parts)
         self._read_at_least = partial(read_at_least, parts, self.coordinator)
-        self.register = TopologyRegister(parts, self.learn)
-        self.recollection = Recollection(
+        self.topology_register = TopologyRegister(parts, self.adopt_topology)
+        self.state_loss = Recollection(
             parts,
-            place=place,
+            place=directory_identity,
             clock_offset_max_s=clock_offset_max_s,
             scrub_period_s=scrub_period_s,
             on_changed=lambda: self._heartbeats.beat_all(),  # noqa: PLW0108 - they are made of this
-            on_lost=self.register.forget,
+            on_lost=self.topology_register.forget,
         )
-        self.cuts = Cuts(parts, folder)
+        self.preimages = Cuts(parts, data_directory)
         self.snapshots = Snapshots(parts)
         self.restore_status = RestoreStatus(parts)
-        self._heartbeats: Heartbeats = Heartbeats(parts, self.recollection, self.wall_watch, self.restore_status)
-        self.restoring = Restoring(
+        self._heartbeats: Heartbeats = Heartbeats(parts, self.state_loss, self.clock_monitor, self.restore_status)
+        self.restorer = Restoring(
             parts, self.locks.registers, self.page, self.restore_status, self._heartbeats.be_heard
         )
-        self.floor_member = FloorMember(
+        self.gc_participant = FloorMember(
             parts,
             {
-                "a hint": self.hints.oldest,
-                "a weak write that waits to be merged back": self.merge_back.oldest,
-                "a weak write under way": self.weak_writer.oldest,
-                "a backup under way": self.cuts.oldest,
+                "a hint": self.hints.oldest_version,
+                "a weak write that waits to be merged back": self.displaced_writes.oldest_version,
+                "a weak write under way": self.weak_writer.oldest_version,
+                "a backup under way": self.preimages.oldest,
             },
         )
-        self.hints.on_added = self.merge_back.on_added = self.floor_member.note
-        self.anti_entropy = AntiEntropy(parts, anti_entropy_interval_s, self.floor_member.adopt)
-        self.floors = Floors(parts, self.anti_entropy.comparing, purge_after_s, clock_offset_max_s)
+        self.hints.on_added = self.displaced_writes.on_added = self.gc_participant.note
+        self.anti_entropy = AntiEntropy(parts, anti_entropy_interval_s, self.gc_participant.adopt)
+        self.tombstone_gc = Floors(parts, self.anti_entropy.comparing, purge_after_s, clock_offset_max_s)
         self._pace = Pace(clock, move_bytes_per_s)
-        above_all = partial(self.recollection.rounds.above_all, margin=False)
-        self.watches = Watches(Asking(parts, self.coordinator.read, self.sizes), self.recollection.boot, purge_after_s)
-        self.mover = Mover(
-            parts, self.register, self._pace, self.hints, self.merge_back, above_all, self.watches.are_behind
+        above_all = partial(self.state_loss.rounds.above_all, margin=False)
+        self.watches = Watches(Asking(parts, self.coordinator.read, self.sizes), self.state_loss.boot, purge_after_s)
+        self.rebalancer = Mover(
+            parts,
+            self.topology_register,
+            self._pace,
+            self.hints,
+            self.displaced_writes,
+            above_all,
+            self.watches.are_behind,
         )
-        self.admin = Admin(parts, self.register, self.mover, self.learn)
+        self.admin = Admin(parts, self.topology_register, self.rebalancer, self.adopt_topology)
         self.replica.states.on_accepted = self.watches.log.add
 
-    def measure_by(
+    def attach_stats(
         self, on_round_trip: Callable[[int, float], None], figures: Callable[[], Awaitable[Figures]]
     ) -> None:
         """Who is told the slot and the seconds of each heartbeat's round trip, and who answers AskStats."""
@@ -296,31 +311,31 @@ class ClusterNode:
             log.warning("the hash trees on disk are damaged; they are built anew from all rows")
             await self._commits.wait(self._commits.set_all_leaves(await self.trees.rebuild(self._engine)))
         for (key, _), record in (await self._engine.kept_aside()).items():
-            self.merge_back.add(key, record)
+            self.displaced_writes.add(key, record)
         await self.hints.load()
 
     async def start(self) -> None:
         """Begins to beat, to replay hints and to merge back what was kept aside before."""
-        self._tasks.spawn(self.disk_watch.run(), "watch the disk")
+        self._tasks.spawn(self.disk_monitor.run(), "watch the disk")
         self._tasks.spawn(self.replica.states.cache.ever_held.fill(self._engine), "learn which keys are on disk")
-        self._tasks.spawn(self.merge_back.run(), "merge back")
+        self._tasks.spawn(self.displaced_writes.run(), "merge back")
         self._tasks.spawn(self.hints.run(), "replay hints")
-        self.recollection.start()
+        self.state_loss.start()
         self._tasks.spawn(self.anti_entropy.run(), "compare with peers")
-        self._tasks.spawn(self.floors.run(), "raise floors")
+        self._tasks.spawn(self.tombstone_gc.run(), "raise floors")
         self._tasks.spawn(self.locks.keeper.run(), "watch leases")
         self._tasks.spawn(self._heartbeats.run(self._keep_in_touch), "heartbeat")
-        self._tasks.spawn(self.mover.run(), "change the members")
+        self._tasks.spawn(self.rebalancer.run(), "change the members")
         self._tasks.spawn(self.transactions.run(), "finish transactions")
-        self.mover.entered()
+        self.rebalancer.entered()
 
-    def learn(self, topology: Topology) -> None:
+    def adopt_topology(self, topology: Topology) -> None:
         """Enters that topology's epoch, if it is a later one. It is on disk before anything that is decided in it."""
         before = self._topology()
-        recollection = self.recollection
+        recollection = self.state_loss
         if not topology.is_changed or topology.epoch <= before.epoch or topology.cluster_id != before.cluster_id:
             return
-        is_stranger = not (before.is_changed or recollection.peers.node_ids or self.register.state.record)
+        is_stranger = not (before.is_changed or recollection.peers.node_ids or self.topology_register.state.record)
         for fact in facts_of(topology, self.node_id).items():
             self._commits.set_fact(*fact)
         self._enter(topology)
@@ -332,17 +347,17 @@ class ClusterNode:
         changed = [old for old, new in pairs if old != new and self.node_id in (*old, *new)]
         if is_stranger:
             recollection.lose(NEW_FOLDER)
-        elif self.register.is_forgotten and any(self.node_id not in old for old in changed):
+        elif self.topology_register.is_forgotten and any(self.node_id not in old for old in changed):
             recollection.lose("it has recovered without partitions that it may have had")
         recollection.entered(has_other_sets=bool(changed))
         if topology.homes != before.homes:
             self._others_proposed()
             self._succession.entered(before)
         if topology.sets != before.sets or topology.leaving != before.leaving:
-            self.hints.address_anew()
-        self.register.entered()
+            self.hints.retarget()
+        self.topology_register.entered()
         self.watches.entered()
-        self.mover.entered()
+        self.rebalancer.entered()
         self._heartbeats.beat_all()
 
     # -- what applications ask ---------------------------------------------------------------------------------
@@ -364,7 +379,7 @@ class ClusterNode:
     async def repair(self, partition: int, timeout_s: float) -> PartitionRepaired | str:
         """Compares a partition's replicas now and brings them together; why not, where none of them could be asked."""
         topology = self._topology()
-        node_id = next(iter(self.roster.readable(topology.replica_ids[partition])), None)
+        node_id = next(iter(self.peer_health.readable(topology.replica_ids[partition])), None)
         if node_id is None:
             return "no replica of this partition seems to be alive and fit"
         answered: asyncio.Future[PeerResult] = asyncio.get_running_loop().create_future()
@@ -396,7 +411,7 @@ class ClusterNode:
         elif kind is PrepareMany:
             self.replica.handle_prepares(request, respond, token)  # type: ignore[arg-type]
         elif kind is Forward or kind is ForwardMany:
-            self.forwards.handle(request, age_ms, respond, token)  # type: ignore[arg-type]
+            self.forward_handler.handle(request, age_ms, respond, token)  # type: ignore[arg-type]
         elif kind in _OF_ONE_KEY:
             self._handle_one(request, respond, token)  # type: ignore[arg-type]
         elif kind is Scan:
@@ -404,20 +419,20 @@ class ClusterNode:
         elif kind is Heartbeat:
             self._heartbeats.handle(request, respond, token)  # type: ignore[arg-type]
         elif kind is RaisePromise or kind is Inventory:
-            self.recollection.witness.handle(request, respond, token)  # type: ignore[arg-type]
+            self.state_loss.witness.handle(request, respond, token)  # type: ignore[arg-type]
         elif kind in _FLOORS:
-            self.floor_member.handle(request, respond, token)  # type: ignore[arg-type]
+            self.gc_participant.handle(request, respond, token)  # type: ignore[arg-type]
         elif kind in _COMPARING:
             self.anti_entropy.handle(request, respond, token)  # type: ignore[arg-type]
         elif kind in _LOCKS:
-            why_unfit = self.fitness.why_no_writes(needs_room=False) if self.fitness.bars else None
+            why_unfit = self.health.why_no_writes(needs_room=False) if self.health.bars else None
             self.locks.handle(request, age_ms, why_unfit, respond, token)  # type: ignore[arg-type]
         else:
             self._handle_rare(request, age_ms, respond, token)  # type: ignore[arg-type]
 
     def _handle_digest_read(self, request: DigestRead, respond: Respond, token: int) -> None:
         if request.wants_sizes:
-            self._tasks.spawn(self.sizes.respond(request, respond, token), "tell the sizes of values")
+            self._tasks.spawn(self.sizes.handle(request, respond, token), "tell the sizes of values")
         else:
             self.replica.handle_digest_read(request, respond, token)
 
@@ -450,7 +465,7 @@ class ClusterNode:
             case UnderEpoch():
                 respond(token, WrongEpoch(self._topology().epoch, b""))
             case OnTopology():
-                self.register.handle(request, respond, token)
+                self.topology_register.handle(request, respond, token)
             case AskRunning():
                 self.transactions.handle(request, respond, token)
             case Follow() | AskExpiring():
@@ -460,37 +475,37 @@ class ClusterNode:
             case Recount():
                 self._tasks.spawn(self.tracer.answer(request, respond, token), "tell of a request's time")
             case _ if isinstance(request, SnapshotRequest):
-                self.cuts.handle(request, respond, token)
+                self.preimages.handle(request, respond, token)
             case Report():
-                self.mover.report(request, respond, token)
+                self.rebalancer.report(request, respond, token)
             case HandOver():
                 self._tasks.spawn(self._succession.hand_over(request, respond, token), "hand over as primary")
             case _:
-                self._tasks.spawn(self.mover.holdings.answer(request, respond, token), "answer a stream")
+                self._tasks.spawn(self.rebalancer.holdings.answer(request, respond, token), "answer a stream")
 
     def _floor_of(self, key: bytes) -> int:
         """Return the ballot up to which some replica may have purged the tombstones of the key's partition."""
         partition = self.trees.partition_of(key)
-        floor = self.marks.floors.get(partition, 0)
+        floor = self.watermarks.floors.get(partition, 0)
         seal = self.replica.gates.sealed(partition)
-        return max(floor, seal, self.floors.highest_before_start())
+        return max(floor, seal, self.tombstone_gc.highest_before_start())
 
     async def _tell_figures(self, respond: Respond, token: int) -> None:
         respond(token, Stats(await self._figures()) if self._figures else Unhealthy("nobody measures this node"))
 
     async def _scan(self, scan: Scan, respond: Respond, token: int) -> None:
-        reason = self.fitness.why_no_reads() if self.fitness.bars else None
+        reason = self.health.why_no_reads() if self.health.bars else None
         if reason is None:
             epoch = self._topology().epoch
             reply = await self.replica.scan(scan)
             if not self._topology().serves(epoch):
                 reply = Unhealthy("partitions have moved meanwhile")
-            reason = self.fitness.why_no_reads() if self.fitness.bars else None  # rows may have gone meanwhile
+            reason = self.health.why_no_reads() if self.health.bars else None  # rows may have gone meanwhile
         respond(token, Unhealthy(reason) if reason is not None else reply)
 
-    def why_refuse(self, node_id: int) -> str | None:
+    def rejection_reason(self, node_id: int) -> str | None:
         """Why nothing that changes anything is taken from this peer now; None when it is."""
-        return self.wall_watch.why_refuse(node_id)
+        return self.clock_monitor.why_refuse(node_id)
 
     # -- being a primary ---------------------------------------------------------------------------------------
 
@@ -507,7 +522,7 @@ class ClusterNode:
     def _on_fit(self) -> None:
         self._others_proposed()
         self._succession.succeed(range(self.trees.partitions), self._topology().by_node_id)
-        self.mover.tidy_up()  # a recovery may have brought rows of partitions that moved meanwhile
+        self.rebalancer.tidy_up()  # a recovery may have brought rows of partitions that moved meanwhile
 
     def _others_proposed(self) -> None:
         """What was promised to this node before is worth nothing now: accepts under it would be refused, and whose
@@ -520,7 +535,7 @@ class ClusterNode:
         return self.ballots.since(PREPARED_MS_MAX)
 
     def _on_kept_aside(self, key: bytes, record: Record) -> None:
-        self.merge_back.add(key, record)
+        self.displaced_writes.add(key, record)
 
     def _reserve(self, ceiling_ms: int, done: Callable[[], None]) -> None:
         ticket = self._commits.set_fact(CLOCK_CEILING, str(ceiling_ms).encode())
@@ -533,11 +548,11 @@ class ClusterNode:
         deadline_s = self._clock.monotonic_s() + timeout_s
 
         def announce() -> None:
-            self.forwards.is_closed = self._heartbeats.is_leaving = True
+            self.forward_handler.is_closed = self._heartbeats.is_leaving = True
             self._heartbeats.beat_all()
 
         def is_through() -> bool:
-            return not (self.context.sweeper or self.locks.keeper.unanswered)
+            return not (self.context.deadlines or self.locks.keeper.unanswered)
 
         self.locks.keeper.retire()
         await self._succession.retire(announce)
@@ -549,7 +564,7 @@ class ClusterNode:
     def is_majority_visible(self) -> bool:
         """Whether any replica set has a majority that seems alive from here."""
         topology = self._topology()
-        alive = {member.node_id for member in topology.members if self.roster.is_writable(member.node_id)}
+        alive = {member.node_id for member in topology.members if self.peer_health.is_writable(member.node_id)}
         sets = zip(topology.replica_ids, topology.votes, strict=True)
         return any(votes(alive.intersection(node_ids)) >= topology.majority for node_ids, votes in sets)
 

@@ -23,9 +23,9 @@ from kvstore.cluster.coordination.driver import OnOutcome, ProtocolContext, Prot
 from kvstore.cluster.coordination.expiry import is_doubtful, is_expired, settle
 from kvstore.cluster.coordination.granted_fences import GrantedFences
 from kvstore.cluster.coordination.reading.digest_reads import DigestReads
-from kvstore.cluster.coordination.reading.read_repair import Repair
-from kvstore.cluster.coordination.writing.batch import Batch, batch_of_one, tell_alone
-from kvstore.cluster.coordination.writing.forwarding import Forwarding
+from kvstore.cluster.coordination.reading.read_repair import ReadRepair
+from kvstore.cluster.coordination.writing.batch import ChangeBatch, batch_of_one, tell_alone
+from kvstore.cluster.coordination.writing.forwarding import ForwardedWrites
 from kvstore.cluster.coordination.writing.primary import Primary
 from kvstore.cluster.coordination.writing.weak_writes import WeakWriter
 from kvstore.cluster.membership.health import HealthFlag, NodeHealth
@@ -60,7 +60,7 @@ from kvstore.storage.ballot import NONE
 from kvstore.storage.keyspace import partition_of
 from kvstore.storage.record import INTENT_TYPE, Record, is_intent
 
-TOGETHER_BYTES_MAX = 16 * 1024
+BATCHED_VALUE_BYTES_MAX = 16 * 1024
 """A larger value is forwarded by itself, so that the others do not wait for its bytes."""
 SETTLE_S = 5.0
 VERDICT_LOOKUP_S = 0.25
@@ -103,7 +103,7 @@ class Coordinator:
         left_s = request.timeout_s
         if request.fence is not None:
             refusal: WriteOutcome | None = self._why_not_here(request)
-            refusal = refusal or await self.why_not_under(request.fence, request.key, left_s)
+            refusal = refusal or await self.check_fence(request.fence, request.key, left_s)
             # The key refuses a stale fence too, unless its log shows that an earlier attempt was applied.
             if refusal is not None and not (request.request is not None and isinstance(refusal, Conflict)):
                 return refusal
@@ -129,7 +129,7 @@ class Coordinator:
         now_ms = context.ballots.now_ms()
         deadline_s = context.clock.monotonic_s() + timeout_s
         puts = [(request.key, _put_of(request, now_ms)) for request in requests]
-        batch = Batch(puts, first.needed, deadline_s, on_outcomes)
+        batch = ChangeBatch(puts, first.needed, deadline_s, on_outcomes)
         to_begin = cast(Sequence[int], places)
         if self._fitness.bars:
             refusals = {at: refusal for at in places if (refusal := self._why_not_here(requests[at])) is not None}
@@ -142,9 +142,9 @@ class Coordinator:
             self._weak_writer.submit(batch, to_begin, first.level)
 
     def _why_not_here(self, request: WriteRequest) -> NoDiskSpace | Unavailable | None:
-        return self.why_not_here(request.needed, needs_room=request.value is not None)
+        return self.check_writable(request.needed, needs_room=request.value is not None)
 
-    def why_not_here(self, needed: int, *, needs_room: bool) -> NoDiskSpace | Unavailable | None:
+    def check_writable(self, needed: int, *, needs_room: bool) -> NoDiskSpace | Unavailable | None:
         """What a client is told whose write must not begin at this node, while others may take it."""
         is_stuck = bool(self._fitness.bars & HealthFlag.STUCK)
         why = self._fitness.why
@@ -158,7 +158,7 @@ class Coordinator:
         """Lets the primary of the key propose the change; on_outcome follows exactly once, by the deadline."""
         self.submit(batch_of_one(key, change, needed, deadline_s, on_outcome))
 
-    def submit(self, batch: Batch, places: Sequence[int] = (0,), refused_by: tuple[int, ...] = ()) -> None:
+    def submit(self, batch: ChangeBatch, places: Sequence[int] = (0,), refused_by: tuple[int, ...] = ()) -> None:
         """The same for the changes at these places. refused_by: the nodes that surely did not take them."""
         changes = batch.changes
         topology = self._topology()
@@ -174,7 +174,7 @@ class Coordinator:
             kind = node_ids, change_needs_room(key, change)
             if (primary := primaries.get(kind)) is None:
                 primary = primaries[kind] = self._primary_for(kind, batch.needed, refused_by)
-            if type(change) is Put and change.value is not None and len(change.value) > TOGETHER_BYTES_MAX:
+            if type(change) is Put and change.value is not None and len(change.value) > BATCHED_VALUE_BYTES_MAX:
                 self._hand_over(primary, batch, (place,), refused_by)
             else:
                 places_of.setdefault(primary, []).append(place)
@@ -193,7 +193,7 @@ class Coordinator:
         return Unavailable(needed, len(willing), self._topology().names(willing))
 
     def _hand_over(
-        self, primary: int | Unavailable, batch: Batch, places: Sequence[int], refused_by: tuple[int, ...]
+        self, primary: int | Unavailable, batch: ChangeBatch, places: Sequence[int], refused_by: tuple[int, ...]
     ) -> None:
         if primary == self._own_id:
             self._primary.submit(batch, places)
@@ -201,7 +201,7 @@ class Coordinator:
             safely(batch.on_outcomes, [(place, primary) for place in places])
         else:
             self.forwarded += 0 if refused_by else len(places)
-            Forwarding(self._context, batch, places, self.submit).send(primary, refused_by)
+            ForwardedWrites(self._context, batch, places, self.submit).send(primary, refused_by)
 
     # -- reads -------------------------------------------------------------------------------------------------------
 
@@ -247,7 +247,7 @@ class Coordinator:
     async def read_fenced(self, request: ReadRequest, fence: Fence) -> FencedReadOutcome:
         """Reads a key at the strong level, once it remembers the fence: from then on no earlier holder writes there."""
         deadline_s = self._context.clock.monotonic_s() + request.timeout_s
-        refusal = await self.why_not_under(fence, request.key, request.timeout_s)
+        refusal = await self.check_fence(fence, request.key, request.timeout_s)
         if refusal is not None:
             return refusal
         change = settle(self._context, fence)
@@ -266,14 +266,14 @@ class Coordinator:
         heard = outcome.replicas if isinstance(outcome, Unknown) else ()
         return TimedOut(request.needed, len(heard), heard)
 
-    async def why_not_under(
+    async def check_fence(
         self, fence: Fence, key: bytes, timeout_s: float
     ) -> Conflict | BadFence | Unavailable | Overloaded | None:
         """Why the key must not be asked under this fence; None when it may be, and then it has the last word.
 
         A number that is too low for the key is called so, whether its lock granted it or somebody made it up.
         """
-        refusal = await self._granted.refusal(fence, timeout_s)
+        refusal = await self._granted.check(fence, timeout_s)
         if isinstance(refusal, BadFence) and fence.number < refusal.highest:
             found = await self.read(ReadRequest(key, Level.STRONG, self._topology().majority, timeout_s))
             if isinstance(found, Found) and (seen := highest_seen(found.record, fence)) > fence.number:
@@ -407,7 +407,7 @@ class _Reading:
             safely(self._coordinator.end_weak_read, self._request, end.record, names, left_s, self._on_outcome)
         else:
             safely(self._on_outcome, Found(end.record, len(names), names))
-        Repair(context, self._topology, self._request.key).begin(end.record, self._read.held)
+        ReadRepair(context, self._topology, self._request.key).begin(end.record, self._read.held)
 
     def _settled(self, outcome: Outcome) -> None:
         """What the primary made of it; a read that met trouble may simply begin anew."""

@@ -23,7 +23,7 @@ from kvstore.cluster.runtime.ballot_clock import BallotClock
 from kvstore.cluster.runtime.clock import Clock
 from kvstore.cluster.runtime.tasks import safely
 
-SWEEP_S = 0.02
+DEADLINE_CHECK_S = 0.02
 """How often deadlines are looked at, and so how exactly they are kept."""
 SLOW_REPLICA_S = 0.1
 """When a conversation stops waiting for a slow replica: far above a healthy answer, far below a timeout. Doubled each
@@ -69,7 +69,7 @@ class DeadlineTimer:
         self._items[item] = None
         if not self._is_sweeping:
             self._is_sweeping = True
-            asyncio.get_running_loop().call_later(SWEEP_S, self._sweep)
+            asyncio.get_running_loop().call_later(DEADLINE_CHECK_S, self._sweep)
 
     def discard(self, item: HasDeadline) -> None:
         """It is over."""
@@ -89,7 +89,7 @@ class DeadlineTimer:
                 safely(item.on_slow_replicas)
         self._is_sweeping = bool(self._items)
         if self._is_sweeping:
-            asyncio.get_running_loop().call_later(SWEEP_S, self._sweep)
+            asyncio.get_running_loop().call_later(DEADLINE_CHECK_S, self._sweep)
 
 
 OnOutcome = Callable[[Outcome], None]
@@ -108,13 +108,13 @@ class ProtocolContext:
         self.clock = clock
         self.random = random
         self.peer_health = peer_health
-        self.sweeper = DeadlineTimer(clock)
+        self.deadlines = DeadlineTimer(clock)
         self.submit: Submit = _nobody_proposes
         """Set once the coordinator is there."""
         self.epoch = 0
         """The one that this node is in."""
 
-    def under(self, epoch: float, request: Request) -> Request:
+    def for_epoch(self, epoch: float, request: Request) -> Request:
         """The request as a conversation of that epoch has to send it: its frame will bear the node's."""
         return request if epoch >= self.epoch else UnderEpoch(int(epoch), request)  # type: ignore[arg-type]
 
@@ -158,7 +158,7 @@ class ProtocolDriver(HasDeadline):
 
     def start(self) -> None:
         """Begins."""
-        self._context.sweeper.add(self)
+        self._context.deadlines.add(self)
         self.advance(None)
 
     def advance(self, answers: Replies | Outcome | None) -> None:
@@ -168,7 +168,7 @@ class ProtocolDriver(HasDeadline):
         try:
             step = self._steps.send(answers)  # type: ignore[arg-type]  # None the first time, an outcome after Propose
         except StopIteration as end:
-            self._context.sweeper.discard(self)
+            self._context.deadlines.discard(self)
             self._on_end(end.value)
             return
         if type(step) is SendRequest:
@@ -219,7 +219,7 @@ class ProtocolDriver(HasDeadline):
             if node_id == ask.value_from:
                 assert type(request) is Read
                 request = Read(request.key, value=True)
-            context.transport.send(node_id, context.under(self.epoch, request), round_.on_answer)
+            context.transport.send(node_id, context.for_epoch(self.epoch, request), round_.on_answer)
 
     def _pause(self, pause: Pause) -> None:
         longest = min(BACKOFF_S_MIN * 2.0 ** min(pause.attempt, 64), BACKOFF_S_MAX)

@@ -17,7 +17,7 @@ from kvstore.cluster.model.locks.state import decode, lock_key
 from kvstore.cluster.model.requests import BadFence, Fence, Found, Overloaded, ReadOutcome, ReadRequest, Unavailable
 from kvstore.cluster.model.snapshot_entries import RESTORE_KEY, Mark
 
-REMEMBERED_MAX = 10_000
+CACHED_FENCES_MAX = 10_000
 """Fences that a node knows to have been granted: 5 MB where all names are of the longest kind. One that has fallen out
 costs a read."""
 
@@ -32,7 +32,7 @@ class GrantedFences:
         self._majority = majority
         self._granted: OrderedDict[Fence, None] = OrderedDict()
 
-    async def refusal(self, fence: Fence, timeout_s: float) -> BadFence | Unavailable | Overloaded | None:
+    async def check(self, fence: Fence, timeout_s: float) -> BadFence | Unavailable | Overloaded | None:
         """Why a request must not bear this fence; None when the lock has granted it."""
         if fence in self._granted:
             self._granted.move_to_end(fence)
@@ -64,5 +64,5 @@ class GrantedFences:
 
     def _remember(self, fence: Fence) -> None:
         self._granted[fence] = None
-        if len(self._granted) > REMEMBERED_MAX:
+        if len(self._granted) > CACHED_FENCES_MAX:
             self._granted.popitem(last=False)

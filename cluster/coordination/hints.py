@@ -27,7 +27,7 @@ from functools import partial
 import structlog
 
 from kvstore.cluster.coordination.driver import ProtocolContext
-from kvstore.cluster.coordination.pending_versions import OldestOrigins
+from kvstore.cluster.coordination.pending_versions import PendingVersions
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.protocol.messages import Accept, Accepted, PeerResult, Refused
 from kvstore.cluster.protocol.weak_write import is_taken
@@ -49,14 +49,14 @@ RATE_PER_S = 2_000
 """Hints sent to one target in a second at most."""
 PAGE_BYTES = 4 << 20
 """Values in memory at a time, per target."""
-ANSWER_S = 5.0
+REPLY_TIMEOUT_S = 5.0
 """A target that does not answer for so long is left alone until the next look."""
 MERGES_MAX = 10_000
 """Replaying waits while so many records are kept aside already: those are in memory with their values."""
 
 MERGED = -1
 """In place of a target, in memory only: whoever holds the key, by way of merge_back.py."""
-KeepAside = Callable[[bytes, Record, Callable[[], None]], None]
+StoreDisplaced = Callable[[bytes, Record, Callable[[], None]], None]
 """(key, record, kept): keeps the record on disk, then calls kept."""
 log = structlog.get_logger()
 
@@ -71,11 +71,11 @@ class _Kept:
         self.is_sole = hint.sole
         self.partition = partition
         self.version = hint.record.version
-        self.size = size_of(hint.key, hint.record)
+        self.size = stored_size(hint.key, hint.record)
         self.is_kept_aside = False
 
 
-class Hints:
+class HintedHandoff:
     """The hints of one node, and the task that delivers them."""
 
     def __init__(
@@ -88,7 +88,7 @@ class Hints:
         topology: Callable[[], Topology],
         own_id: int,
         partition_of: Callable[[bytes], int],
-        keep_aside: KeepAside,
+        keep_aside: StoreDisplaced,
         kept_aside: Callable[[], tuple[int, int]],
         bytes_max: int = BYTES_MAX,
     ) -> None:
@@ -103,11 +103,11 @@ class Hints:
         self._topology = topology
         self._own_id = own_id
         self.bytes_max = bytes_max
-        self._kept: dict[int, _Kept] = {}
+        self._entries: dict[int, _Kept] = {}
         self._droppable: OrderedDict[int, None] = OrderedDict()
         self._waiting: dict[int, OrderedDict[int, None]] = {}
         self._replaying: set[int] = set()
-        self._versions = OldestOrigins()
+        self._versions = PendingVersions()
         self._last_number = 0
         self._says_full = False
         self._droppable_bytes = 0
@@ -129,36 +129,36 @@ class Hints:
             page = await self._engine.hints(self._last_number, 1_000, PAGE_BYTES)
             for number, hint in page.hints.items():
                 self._add(number, hint)
-                self._may_be_sent(number)
+                self._enqueue(number)
             self._drop_damaged(page)
             self._last_number = max((self._last_number, *page.hints, *page.damaged))
             is_complete = page.complete
 
     def add(self, key: bytes, record: Record, targets: tuple[int, ...], sole: bool, stored: Callable[[], None]) -> bool:
         """Keeps the write for these targets; stored() follows once it is on disk. False when there is no room."""
-        if not self._make_room(size_of(key, record)):
+        if not self._make_room(stored_size(key, record)):
             return False
         self._last_number += 1
         number = self._last_number
         hint = Hint(key, record, targets, sole)
         self._add(number, hint)
-        safely(self.on_added, self._kept[number].partition, record.version)
+        safely(self.on_added, self._entries[number].partition, record.version)
         ticket = self._commits.hint(number, hint)
-        self._commits.when(ticket, partial(self._may_be_sent, number))
+        self._commits.when(ticket, partial(self._enqueue, number))
         self._commits.when(ticket, stored)
         return True
 
-    def has_room(self, key: bytes, record: Record) -> bool:
+    def has_capacity(self, key: bytes, record: Record) -> bool:
         """Whether one more write could be kept, here or aside, once what may go has gone."""
         used = self.size_bytes - self._droppable_bytes + self._kept_aside()[1]
-        return used + size_of(key, record) <= self.bytes_max
+        return used + stored_size(key, record) <= self.bytes_max
 
     def _make_room(self, size: int) -> bool:
         """Drops the oldest that may go until so many bytes fit; False, and drops none, when they never would."""
         kept_aside = self._kept_aside()[1]
         has_room = self.size_bytes - self._droppable_bytes + kept_aside + size <= self.bytes_max
         while has_room and self.size_bytes + kept_aside + size > self.bytes_max:
-            self._forget(next(iter(self._droppable)))
+            self._remove(next(iter(self._droppable)))
             self.dropped += 1
         if not has_room and not self._says_full:
             log.warning(
@@ -171,7 +171,7 @@ class Hints:
         return has_room
 
     def _add(self, number: int, hint: Hint) -> None:
-        kept = self._kept[number] = _Kept(hint, self._partition_of(hint.key))
+        kept = self._entries[number] = _Kept(hint, self._partition_of(hint.key))
         self._versions.add(kept.partition, number, kept.version)
         self.size_bytes += kept.size
         if not kept.is_sole:
@@ -183,9 +183,9 @@ class Hints:
         self._droppable[number] = None
         self._droppable_bytes += kept.size
 
-    def _may_be_sent(self, number: int) -> None:
+    def _enqueue(self, number: int) -> None:
         """It is on disk."""
-        kept = self._kept.get(number)
+        kept = self._entries.get(number)
         if kept is None:
             return
         targets = self._targets_now(kept)
@@ -195,7 +195,7 @@ class Hints:
         for node_id in targets:
             self._waiting.setdefault(node_id, OrderedDict())[number] = None
         if not targets:
-            self._forget(number)
+            self._remove(number)
 
     def _targets_now(self, kept: _Kept) -> tuple[int, ...]:
         """Only a replica that has the partition whatever becomes of a change: another might take it, and drop it."""
@@ -208,13 +208,13 @@ class Hints:
         is_astray = MERGED in kept.targets or (kept.is_sole and lasting != kept.targets)
         return (MERGED,) if is_astray or self._own_id in topology.leaving else lasting
 
-    def address_anew(self) -> None:
+    def retarget(self) -> None:
         """The topology is another one."""
         for number in sorted({number for waiting in self._waiting.values() for number in waiting}):
-            self._may_be_sent(number)
+            self._enqueue(number)
 
-    def _forget(self, number: int) -> None:
-        kept = self._kept.pop(number)
+    def _remove(self, number: int) -> None:
+        kept = self._entries.pop(number)
         self._versions.remove(kept.partition, number)
         self.size_bytes -= kept.size
         if not kept.is_sole:
@@ -228,8 +228,8 @@ class Hints:
     def _drop_damaged(self, page: HintPage) -> None:
         for number, reason in page.damaged.items():
             log.error("a hint is damaged and can't be delivered; it is dropped", hint=number, reason=reason)
-            if number in self._kept:
-                self._forget(number)
+            if number in self._entries:
+                self._remove(number)
             else:
                 self._commits.drop_hint(number)
 
@@ -277,7 +277,7 @@ class Hints:
                 batch[number] = page.hints[number]
             else:
                 log.error("a hint is gone from the disk; it is forgotten", hint=number)
-                self._forget(number)
+                self._remove(number)
         return batch
 
     async def _deliver(self, node_id: int, hints: Mapping[int, Hint]) -> bool:
@@ -292,7 +292,7 @@ class Hints:
             accept = Accept(hint.key, hint.record, NONE, yielding=True)
             answered.append(loop.create_future())
             self._context.transport.send(node_id, accept, partial(self._answered, answered[-1], number, hint))
-        _, silent = await asyncio.wait(answered, timeout=ANSWER_S)
+        _, silent = await asyncio.wait(answered, timeout=REPLY_TIMEOUT_S)
         return not silent and any(one.result() for one in answered)
 
     def _answered(
@@ -308,7 +308,7 @@ class Hints:
 
     def _refused(self, number: int, node_id: int, hint: Hint) -> None:
         """A promise, or a strong record, is in the way: the write has to be merged."""
-        kept = self._kept.get(number)
+        kept = self._entries.get(number)
         if kept is None:
             return
         # Not before it is on disk there: at no moment may neither of the two know of it.
@@ -321,14 +321,14 @@ class Hints:
 
     def _done(self, number: int, node_id: int, hint: Hint) -> None:
         """This target needs it no longer."""
-        kept = self._kept.get(number)
+        kept = self._entries.get(number)
         if kept is None or node_id not in kept.targets:
             return
         self.delivered += 1
         kept.targets = tuple(target for target in kept.targets if target != node_id)
         self._waiting[node_id].pop(number, None)
         if not kept.targets:
-            self._forget(number)
+            self._remove(number)
             return
         if kept.is_sole:
             self._let_go(number, kept)
@@ -338,29 +338,29 @@ class Hints:
     # -- what others ask ---------------------------------------------------------------------------------------------
 
     def __len__(self) -> int:
-        return len(self._kept)
+        return len(self._entries)
 
     @property
-    def soles(self) -> int:
+    def only_copy_count(self) -> int:
         """Hints that may be the only copy of their write."""
-        return len(self._kept) - len(self._droppable)
+        return len(self._entries) - len(self._droppable)
 
-    def oldest(self, partition: int) -> int | None:
+    def oldest_version(self, partition: int) -> int | None:
         """The lowest origin of which a hint is kept in this partition; None when there is none."""
         return self._versions.oldest(partition)
 
-    def per_target(self) -> dict[int, int]:
+    def counts_by_target(self) -> dict[int, int]:
         """How many wait for each slot."""
         return {node_id: len(waiting) for node_id, waiting in self._waiting.items() if waiting and node_id != MERGED}
 
     def oldest_age_s(self, now_ms: int) -> float:
         """How long ago the write was made that has waited longest; 0 when none waits."""
         firsts = [next(iter(waiting)) for waiting in self._waiting.values() if waiting]
-        oldest_ms = min((unix_ms_of(self._kept[number].version) for number in firsts), default=now_ms)
+        oldest_ms = min((unix_ms_of(self._entries[number].version) for number in firsts), default=now_ms)
         return max(now_ms - oldest_ms, 0) / 1000
 
 
-def size_of(key: bytes, record: Record) -> int:
+def stored_size(key: bytes, record: Record) -> int:
     """The bytes for which a hint, or a record kept aside, counts at the bound."""
     return OVERHEAD_BYTES + len(key) + len(record.value or b"")
 

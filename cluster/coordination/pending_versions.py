@@ -10,7 +10,7 @@ from collections import defaultdict
 from collections.abc import Hashable
 
 
-class OldestOrigins:
+class PendingVersions:
     """What is kept of each partition, each under a name of its keeper's choice."""
 
     def __init__(self) -> None:

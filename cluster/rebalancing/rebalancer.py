@@ -10,9 +10,9 @@ import asyncio
 from collections.abc import Callable
 from contextlib import suppress
 
-from kvstore.cluster.coordination.hints import Hints
+from kvstore.cluster.coordination.hints import HintedHandoff
 from kvstore.cluster.coordination.services import NodeServices
-from kvstore.cluster.coordination.writing.displaced_writes import MergeBack
+from kvstore.cluster.coordination.writing.displaced_writes import DisplacedWrites
 from kvstore.cluster.link.transport import broadcast
 from kvstore.cluster.membership.epochs import advanced
 from kvstore.cluster.membership.topology import Phase, Topology
@@ -44,8 +44,8 @@ class Mover:
         parts: NodeServices,
         register: TopologyRegister,
         pace: Pace,
-        hints: Hints,
-        merge_back: MergeBack,
+        hints: HintedHandoff,
+        merge_back: DisplacedWrites,
         above_all: Callable[[], int],
         are_watches_behind: Callable[[], bool],
     ) -> None:
@@ -109,7 +109,7 @@ class Mover:
     def _reported(self, topology: Topology, request: Report) -> Reported:
         parts = self._parts
         stream = self._stream
-        is_quiet = all(conversation.epoch >= topology.epoch for conversation in parts.context.sweeper)
+        is_quiet = all(conversation.epoch >= topology.epoch for conversation in parts.context.deadlines)
         return Reported(
             fitness=parts.health.bars,
             is_voting=not self._register.is_forgotten,
@@ -126,10 +126,14 @@ class Mover:
     def _owes(self, topology: Topology, request: Report) -> int:
         """Under load something is always kept aside; the last step waits only for what may be nowhere else."""
         if topology.is_ending:
-            return len(self._hints) + len(self._merge_back) + len(self._parts.context.sweeper)
-        if self._debts is None and request.is_streamed and not self._hints.soles:
-            self._debts = self._merge_back.kept()
-        return self._hints.soles if self._debts is None else len(self._debts & self._merge_back.kept())
+            return len(self._hints) + len(self._merge_back) + len(self._parts.context.deadlines)
+        if self._debts is None and request.is_streamed and not self._hints.only_copy_count:
+            self._debts = self._merge_back.keys_and_versions()
+        return (
+            self._hints.only_copy_count
+            if self._debts is None
+            else len(self._debts & self._merge_back.keys_and_versions())
+        )
 
     # -- the steps of the whole --------------------------------------------------------------------------------
 

@@ -191,7 +191,7 @@ class TopologyRegister:
 
     def entered(self) -> None:
         """The next epoch has begun: what is proposed for the last one is in vain."""
-        for conversation in self._context.sweeper:
+        for conversation in self._context.deadlines:
             conversation.deadline_s = self._context.clock.monotonic_s()
 
     # -- losing one's memory -----------------------------------------------------------------------------------

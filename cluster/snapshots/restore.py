@@ -216,7 +216,7 @@ class Restoring:
             return all(topology.votes_of(one.key)(holders[one.key]) >= topology.majority for one in entries)
 
         alive = filter(context.transport.is_alive, shares)
-        requests = {node_id: context.under(topology.epoch, AcceptMany(shares[node_id])) for node_id in alive}
+        requests = {node_id: context.for_epoch(topology.epoch, AcceptMany(shares[node_id])) for node_id in alive}
         if not suffice(
             await broadcast(context.transport, requests, STEP_S, is_enough=suffice, stragglers_s=STRAGGLERS_S)
         ):

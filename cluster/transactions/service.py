@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from kvstore.cluster.coordination.coordinator import Coordinator
 from kvstore.cluster.coordination.services import NodeServices
-from kvstore.cluster.coordination.writing.intent_waiters import Line, Lines
+from kvstore.cluster.coordination.writing.intent_waiters import IntentWaitQueue, IntentWaitQueues
 from kvstore.cluster.link.transport import ask
 from kvstore.cluster.model.changes import SETTLE
 from kvstore.cluster.model.intents import (
@@ -61,7 +61,7 @@ SWEEP_ROWS = 500
 class Transactions:
     """One node's."""
 
-    def __init__(self, parts: NodeServices, coordinator: Coordinator, lines: Lines) -> None:
+    def __init__(self, parts: NodeServices, coordinator: Coordinator, lines: IntentWaitQueues) -> None:
         self._parts = parts
         self._context = parts.context
         self._coordinator = coordinator
@@ -96,12 +96,12 @@ class Transactions:
             await until(lambda: self._context.peer_health.protocols.keys() >= set(self.older_members()), MEET_S)
             if older := self.older_members():
                 return NotYetSupported(self._parts.topology().names(older))
-        if (here := self._coordinator.why_not_here(request.needed, needs_room=True)) is not None:
+        if (here := self._coordinator.check_writable(request.needed, needs_room=True)) is not None:
             return here
         for place, (key, edit) in enumerate(request.edits):
             if edit.fence is None:
                 continue
-            refusal = await self._coordinator.why_not_under(edit.fence, key, deadline_s - self._now_s())
+            refusal = await self._coordinator.check_fence(edit.fence, key, deadline_s - self._now_s())
             if isinstance(refusal, Conflict):
                 if (
                     request.once is None and edit.request is None
@@ -284,17 +284,17 @@ class Transactions:
         """Answers the primary of a key that one of this node's attempts holds."""
         respond(token, Running(request.number in self._running))
 
-    def _look_after(self, line: Line, attempt: Attempt) -> None:
+    def _look_after(self, line: IntentWaitQueue, attempt: Attempt) -> None:
         async def look() -> None:
-            is_overdue = bool(line.waiting) and self._now_s() - line.since_s > HELD_S_MAX
+            is_overdue = bool(line.waiting) and self._now_s() - line.held_since_s > HELD_S_MAX
             if (not is_overdue and await self._is_running(attempt)) or line.holder != attempt:
-                line.looked_after(attempt, is_over=False)
+                line.on_checked(attempt, is_over=False)
                 return
-            line.turn_away(lambda lock: lock.attempt.node_id == attempt.node_id)  # each would hold the key in vain
+            line.reject_intents(lambda lock: lock.attempt.node_id == attempt.node_id)  # each would hold the key in vain
             propose = partial(self._propose, deadline_s=self._now_s() + RESOLVE_S)
             is_resolved = await transaction.resolve(attempt, line.key, propose)
             self.resolved += is_resolved
-            line.looked_after(attempt, is_over=is_resolved or not line.waiting)  # the next who comes finds it again
+            line.on_checked(attempt, is_over=is_resolved or not line.waiting)  # the next who comes finds it again
 
         self._parts.tasks.spawn(look(), "look after an intent")
 

@@ -53,7 +53,7 @@ class Asking:
         return next(in_chunks(keys, await self._sizes_of(keys), READ_BYTES_MAX // 4))
 
     async def _sizes_of(self, keys: Sequence[bytes]) -> dict[bytes, int]:
-        known = {key: self._sizes.known(key) for key in keys}
+        known = {key: self._sizes.cached_size(key) for key in keys}
         found = await self._sizes.look_up([key for key in keys if known[key] is None], READ_S)
         return {key: found[key].size if key in found else known[key] or 0 for key in keys}
 

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 from msgspec.structs import replace
 
 from kvstore.backends.cluster.request_ids import Series
-from kvstore.cluster.coordination.driver import SWEEP_S
+from kvstore.cluster.coordination.driver import DEADLINE_CHECK_S
 from kvstore.cluster.model.consistency import Level, majority
 from kvstore.cluster.model.intents import Applied
 from kvstore.cluster.model.locks.outcomes import LockGranted, LockLost
@@ -49,7 +49,7 @@ from tests.simulation.machine import BROKEN, REFUSED, Broken, Refused
 if TYPE_CHECKING:
     from tests.simulation.world import World
 
-LATE_S = 4 * SWEEP_S
+LATE_S = 4 * DEADLINE_CHECK_S
 """By how much an answer may come after its deadline."""
 GIVE_UP_S = 1.0
 """How long a client waits beyond that, for a node that is paused: then it hangs up."""

@@ -19,9 +19,9 @@ from unittest.mock import patch
 from msgspec import structs
 
 from kvstore.cluster.coordination.coordinator import _Reading
-from kvstore.cluster.coordination.hints import Hints
-from kvstore.cluster.coordination.writing.batch import Batch, tell
-from kvstore.cluster.coordination.writing.forwarding import Forwarding
+from kvstore.cluster.coordination.hints import HintedHandoff
+from kvstore.cluster.coordination.writing.batch import ChangeBatch, tell
+from kvstore.cluster.coordination.writing.forwarding import ForwardedWrites
 from kvstore.cluster.coordination.writing.primary import Primary
 from kvstore.cluster.coordination.writing.unprepared import UnpreparedPuts
 from kvstore.cluster.membership.epochs import turned_back
@@ -147,10 +147,10 @@ def _all_nack_means_no(self: Proposer, answers: Replies) -> None:
         self.sent = None
 
 
-def _start_at_once(self: Primary, batch: Batch, places: Iterable[int] = (0,)) -> None:
+def _start_at_once(self: Primary, batch: ChangeBatch, places: Iterable[int] = (0,)) -> None:
     for place in places:
         self.queues.setdefault(batch.changes[place][0])
-        self._turn.add((batch, place))
+        self._tick_batch.add((batch, place))
 
 
 def _release_nothing(self: Primary, key: bytes) -> None:
@@ -213,23 +213,23 @@ def _settled_by_nobody(self: _Reading, end: Any) -> None:
 _reading_ended = _Reading._ended
 
 
-def _always_may_be_sent(self: Hints, number: int) -> None:
-    kept = self._kept.get(number)
+def _always_may_be_sent(self: HintedHandoff, number: int) -> None:
+    kept = self._entries.get(number)
     if kept is not None:
-        self._forget(number)
+        self._remove(number)
 
 
 # -- forwarding --------------------------------------------------------------------------------------------------
 
 
-def _offer_again(self: Forwarding, node_id: int, answer: PeerResult) -> None:
+def _offer_again(self: ForwardedWrites, node_id: int, answer: PeerResult) -> None:
     _answered(self, node_id, NoReply(sent=False) if isinstance(answer, NoReply) else answer)
 
 
-_answered = Forwarding._answered
+_answered = ForwardedWrites._on_reply
 
 
-def _silence_is_no(self: Forwarding, places: list[int]) -> None:
+def _silence_is_no(self: ForwardedWrites, places: list[int]) -> None:
     for place in places:
         tell((self._batch, place), Unavailable(self._batch.needed, 0, ()))
 
@@ -461,28 +461,28 @@ FAULTS = (
         "second-proposer-after-silence",
         "a write that was handed to a primary is handed to nobody else",
         "it is applied twice",
-        lambda: [patch.object(Forwarding, "_answered", _offer_again)],
+        lambda: [patch.object(ForwardedWrites, "_on_reply", _offer_again)],
         replace(PARTED, lost=0.05, broken=0.02),
     ),
     Fault(
         "silence-taken-for-a-no",
         "a primary that does not answer may have applied the write",
         "a write is called not applied, and seen",
-        lambda: [patch.object(Forwarding, "_nobody_knows", _silence_is_no)],
+        lambda: [patch.object(ForwardedWrites, "_report_unknown", _silence_is_no)],
         PARTED,
     ),
     Fault(
         "batch-handed-over-twice",
         "puts of a batch that were handed to a primary are handed to nobody else",
         "they are applied twice",
-        lambda: [patch.object(Forwarding, "_answered", _offer_again)],
+        lambda: [patch.object(ForwardedWrites, "_on_reply", _offer_again)],
         replace(PARTED, lost=0.05, broken=0.02, batches=0.5),
     ),
     Fault(
         "silence-taken-for-a-no-to-a-batch",
         "a primary that does not answer may have applied the puts of a batch",
         "a write is called not applied, and seen",
-        lambda: [patch.object(Forwarding, "_nobody_knows", _silence_is_no)],
+        lambda: [patch.object(ForwardedWrites, "_report_unknown", _silence_is_no)],
         replace(PARTED, batches=0.5),
     ),
     Fault(
@@ -521,7 +521,7 @@ FAULTS = (
         "hint-dropped",
         "a hint stays until its replica has it",
         "an eventual write that only a hint holds is lost",
-        lambda: [patch.object(Hints, "_may_be_sent", _always_may_be_sent)],
+        lambda: [patch.object(HintedHandoff, "_enqueue", _always_may_be_sent)],
         replace(
             ROUGH,
             nodes=5,

@@ -146,14 +146,14 @@ class Process:
             clock=self.clock,
             random=self.random,
             tasks=self.tasks,
-            place=place,
+            directory_identity=place,
             cache_bytes_max=options.cache_bytes_max,
             clock_offset_max_s=options.clock_offset_max_s,
             disk_reserve_bytes=RESERVE_BYTES,
             anti_entropy_interval_s=options.anti_entropy_interval_s,
             purge_after_s=options.purge_after_s,
             move_bytes_per_s=options.move_bytes_per_s,
-            enter=self._enter,
+            switch_topology=self._enter,
         )
         self.home = Home(
             identity=lambda: self.identity,
@@ -164,9 +164,9 @@ class Process:
             admit=lambda name, zone: None,
             on_request=self.node.on_request,
             why_refuse=self._why_refuse,
-            mark=self.node.recollection.mark,
-            on_replies=self.node.recollection.peers.told,
-            learn=self.node.learn,
+            mark=self.node.state_loss.mark,
+            on_replies=self.node.state_loss.peers.told,
+            learn=self.node.adopt_topology,
             on_knock=self._on_knock,
         )
         commits.start()
@@ -204,7 +204,7 @@ class Process:
 
     def _why_refuse(self, name: str) -> str | None:
         member = self.topology.by_name.get(name)
-        return None if member is None else self.node.why_refuse(member.node_id)
+        return None if member is None else self.node.rejection_reason(member.node_id)
 
     def _commit_failed(self, error: BaseException) -> None:
         # Not here: the process is killed from outside of it.

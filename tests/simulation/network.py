@@ -288,7 +288,7 @@ class Connection:
         self.heard_s = network.loop.time()
         self._source.heard(node_id)
         replies = decode_replies(frame)
-        self._source.process.node.recollection.peers.told(node_id, replies.boot, replies.commit_sequence)
+        self._source.process.node.state_loss.peers.told(node_id, replies.boot, replies.commit_sequence)
         for number, reply in replies.items:
             if type(reply) is WrongEpoch:
                 self._source.process.home.hear_of(reply.topology)
@@ -326,7 +326,7 @@ class Connection:
         source = self._source.process.life
         if not source.is_alive or not self.is_up:
             return
-        frame = encode(Replies(self._target.topology.epoch, items, *self._target.node.recollection.mark()))
+        frame = encode(Replies(self._target.topology.epoch, items, *self._target.node.state_loss.mark()))
         weather = network.weather
         random = network.random
         if weather.lost and random.random() < weather.lost:

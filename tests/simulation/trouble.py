@@ -155,10 +155,10 @@ class Trouble:
             if peer is machine:
                 continue
             assert peer.process is not None
-            remembered = peer.process.node.recollection.peers
+            remembered = peer.process.node.state_loss.peers
             if commits_heard(remembered, process.node_id) <= copy.commit_sequence:
                 return None
-        if process.node.recollection.verification.standing.name != "WHOLE":
+        if process.node.state_loss.verification.standing.name != "WHOLE":
             return None
         del self._copies[machine.host]
         return copy

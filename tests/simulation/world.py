@@ -163,9 +163,9 @@ class World:
         process = machine.process
         if process is None or not process.is_serving or process.life.is_paused:
             return False
-        if process.node_id not in self.topology.by_node_id or process.node.register.is_forgotten:
+        if process.node_id not in self.topology.by_node_id or process.node.topology_register.is_forgotten:
             return False
-        fitness = process.node.fitness
+        fitness = process.node.health
         damaged = process.node.replica.states.damaged
         return not (fitness.bars & (HealthFlag.RECOVERING | HealthFlag.UNVERIFIED) or damaged or machine.folder.damaged)
 
@@ -317,14 +317,14 @@ class World:
             if not process.is_serving:
                 return f"{machine.name} is starting"
             node = process.node
-            if node.fitness.bars:
-                return f"{machine.name}: {node.fitness.reasons}"
-            if not all(map(node.roster.is_writable, process.topology.by_node_id)):
+            if node.health.bars:
+                return f"{machine.name}: {node.health.reasons}"
+            if not all(map(node.peer_health.is_writable, process.topology.by_node_id)):
                 return f"{machine.name} has not heard that all members are fit"
-            if len(node.merge_back) or len(node.hints):
-                return f"{machine.name} keeps {len(node.merge_back)} aside and {len(node.hints)} hints"
-            if len(node.context.sweeper):
-                return f"{machine.name} has {len(node.context.sweeper)} conversations under way"
+            if len(node.displaced_writes) or len(node.hints):
+                return f"{machine.name} keeps {len(node.displaced_writes)} aside and {len(node.hints)} hints"
+            if len(node.context.deadlines):
+                return f"{machine.name} has {len(node.context.deadlines)} conversations under way"
             if len(node.locks.desk):
                 return f"{len(node.locks.desk)} wait for locks at {machine.name}"
             if node.replica.states.damaged or machine.folder.damaged:
@@ -341,7 +341,7 @@ class World:
             is_member = machine in self.members
             if process.is_member != is_member or (is_member and process.topology.epoch != topology.epoch):
                 return f"{machine.name} is in epoch {process.topology.epoch} of {topology.epoch}"
-            if is_member and (process.node.register.is_open or process.node.register.is_forgotten):
+            if is_member and (process.node.topology_register.is_open or process.node.topology_register.is_forgotten):
                 return f"{machine.name} does not know whether there is a next epoch"
             strays = [key for key in machine.folder.states if process.node_id not in topology.replicas_of(key)]
             if strays and process.node_id not in given_up:
@@ -375,7 +375,7 @@ class World:
         process = self.machine_in(node_id).process
         if process is None or not process.is_serving:
             return NONE
-        return process.node.marks.floors.get(partition_of(key, self.options.partitions), NONE)
+        return process.node.watermarks.floors.get(partition_of(key, self.options.partitions), NONE)
 
     def final(self, key: str) -> tuple[Record | None, int]:
         """What all replicas hold in the end, and the highest floor."""

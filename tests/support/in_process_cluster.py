@@ -18,7 +18,7 @@ from random import Random
 from types import MappingProxyType
 from typing import TypeVar
 
-from kvstore.cluster.coordination.driver import SWEEP_S
+from kvstore.cluster.coordination.driver import DEADLINE_CHECK_S
 from kvstore.cluster.link.connections import OnAnswer
 from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.membership.topology import Topology, form
@@ -60,7 +60,7 @@ from tests.support.virtual_time import VirtualClock
 PARTITIONS = 8
 NEVER_S = 1e9
 """Anti-entropy would mend what a test of something else has made unequal."""
-GRACE_S = 3 * SWEEP_S
+GRACE_S = 3 * DEADLINE_CHECK_S
 """By how much a deadline may be missed: two sweeps, one behind the other, and the way between them."""
 TURN_S = 0.01
 """A while in which whatever was sent has arrived and been answered."""
@@ -185,7 +185,7 @@ class FakeTransport:
             rule.then()
         if rule.fate in (Fate.UNSENT, Fate.LOST):
             loop.call_soon(on_answer, node_id, NoReply(sent=rule.fate is Fate.LOST))
-        elif (reason := node.why_refuse(self._node_id)) is not None and not is_harmless(request):
+        elif (reason := node.rejection_reason(self._node_id)) is not None and not is_harmless(request):
             loop.call_soon(on_answer, node_id, Unhealthy(reason))
         elif rule.fate is not Fate.SILENT:
 
@@ -193,10 +193,10 @@ class FakeTransport:
                 if rule.fate is Fate.ANSWER_LOST:
                     loop.call_later(rule.answer_after_s, on_answer, node_id, NoReply(sent=True))
                 else:
-                    loop.call_later(rule.answer_after_s, arrive, node.recollection.mark(), reply)
+                    loop.call_later(rule.answer_after_s, arrive, node.state_loss.mark(), reply)
 
             def arrive(mark: tuple[int, int], reply: PeerReply) -> None:
-                self._network.nodes[self._node_id].recollection.peers.told(node_id, *mark)
+                self._network.nodes[self._node_id].state_loss.peers.told(node_id, *mark)
                 on_answer(node_id, reply)
 
             loop.call_soon(node.on_request, request, 0, respond, 0)
@@ -297,9 +297,7 @@ class Cluster:
             await node.start()
         down = self.network.down
         await until(
-            lambda: (
-                not any(node.fitness.bars & HealthFlag.UNVERIFIED for node in self.nodes if node.node_id not in down)
-            )
+            lambda: not any(node.health.bars & HealthFlag.UNVERIFIED for node in self.nodes if node.node_id not in down)
         )
         await asyncio.sleep(TURN_S)
 

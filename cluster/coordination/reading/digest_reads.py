@@ -80,8 +80,8 @@ class _DigestRead(HasDeadline):
         context = self._context
         first_deadline_s = min(reading.deadline_s for reading, _ in self.readings)
         self.slow_after_s = min(context.clock.monotonic_s() + SLOW_REPLICA_S, first_deadline_s)
-        context.sweeper.add(self)
-        context.transport.send(node_id, context.under(self.epoch, DigestRead(self.keys)), self._answered)
+        context.deadlines.add(self)
+        context.transport.send(node_id, context.for_epoch(self.epoch, DigestRead(self.keys)), self._answered)
 
     def _answered(self, node_id: int, answer: PeerResult) -> None:
         if self._is_over:
@@ -98,7 +98,7 @@ class _DigestRead(HasDeadline):
     def _end(self) -> list[tuple[Reading, Record | None]]:
         """The readings, which nobody holds on to from now on: a slow replica's answer may be long in coming."""
         self._is_over = True
-        self._context.sweeper.discard(self)
+        self._context.deadlines.discard(self)
         readings = self.readings
         self.readings = []
         self.keys = []

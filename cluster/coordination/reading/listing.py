@@ -41,7 +41,7 @@ from kvstore.storage.ballot import NONE
 from kvstore.storage.engine import ScanEntry
 from kvstore.storage.record import is_intent
 
-BEHIND_INTERNAL = b"\0\xff"
+AFTER_INTERNAL_KEYS = b"\0\xff"
 """Keys are UTF-8: no key that begins with NUL comes behind this one, and every other does."""
 SCAN_SLACK = 16
 """Asked for beyond the page's limit, so that a few tombstones don't cost another round."""
@@ -53,7 +53,7 @@ Read = Callable[[ReadRequest], Awaitable[ReadOutcome]]
 Pages = dict[int, Scanned]
 
 
-class Listing:
+class KeyLister:
     """Answers list requests."""
 
     def __init__(self, context: ProtocolContext, read: Read, topology: Callable[[], Topology], own_id: int) -> None:
@@ -132,7 +132,7 @@ class Listing:
         deadline_s: float,
     ) -> Pages:
         """The page of each target that answers in time."""
-        scan = self._context.under(topology.epoch, Scan(request.prefix, after, limit + SCAN_SLACK, request.values))
+        scan = self._context.for_epoch(topology.epoch, Scan(request.prefix, after, limit + SCAN_SLACK, request.values))
         loop = asyncio.get_running_loop()
         waiting: set[asyncio.Future[tuple[int, PeerResult]]] = set()
         for node_id in targets:
@@ -200,7 +200,7 @@ def _start_of(request: ListRequest) -> bytes | None:
     """Behind which key the page begins."""
     if request.prefix:
         return request.after
-    return max(request.after or b"", BEHIND_INTERNAL)
+    return max(request.after or b"", AFTER_INTERNAL_KEYS)
 
 
 def _answering(future: asyncio.Future[tuple[int, PeerResult]]) -> Callable[[int, PeerResult], None]:

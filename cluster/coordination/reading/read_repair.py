@@ -20,7 +20,7 @@ REPAIR_S = 5.0
 """How long a repair may take; the next read begins another."""
 
 
-class Repair:
+class ReadRepair:
     """The repair of one key after one read."""
 
     def __init__(self, context: ProtocolContext, topology: Topology, key: bytes) -> None:
@@ -50,7 +50,9 @@ class Repair:
         # Like a weak write it steps back where a strong proposer is at work, whose write it would else make unknown.
         accept = Accept(self._key, record, NONE, yielding=record.weak)
         for node_id in node_ids:
-            self._context.transport.send(node_id, self._context.under(self._topology.epoch, accept), self._spread_to)
+            self._context.transport.send(
+                node_id, self._context.for_epoch(self._topology.epoch, accept), self._spread_to
+            )
 
     def _spread_to(self, node_id: int, answer: PeerResult) -> None:
         """A refusal by a promise is cleared by a round of the primary, once."""

@@ -18,9 +18,9 @@ from kvstore.cluster.protocol.messages import DigestRead, Digests, Respond
 from kvstore.cluster.runtime.tasks import settle
 from kvstore.storage.engine import ScanEntry, StorageError
 
-Entries = dict[bytes, ScanEntry]
+SizeEntries = dict[bytes, ScanEntry]
 """The record of each key without its value, and the size of that value. Keys without a record are left out."""
-_Lookup = tuple[Sequence[bytes], "asyncio.Future[Entries]"]
+_Lookup = tuple[Sequence[bytes], "asyncio.Future[SizeEntries]"]
 
 
 class ValueSizes:
@@ -32,7 +32,7 @@ class ValueSizes:
         self._queued: dict[int, list[_Lookup]] = {}
         """The lookups of this turn of the event loop, by the slot of the replica that they ask."""
 
-    def known(self, key: bytes) -> int | None:
+    def cached_size(self, key: bytes) -> int | None:
         """Return the size if this node knows it without reading its disk or asking a peer, and None otherwise."""
         if (entry := self._cache.get(key)) is not None:
             record = entry.state.record
@@ -42,7 +42,7 @@ class ValueSizes:
             return None
         return 0 if parts.node_id in parts.topology().replicas_of(key) else None
 
-    async def look_up(self, keys: Collection[bytes], timeout_s: float, *, quorum: bool = False) -> Entries:
+    async def look_up(self, keys: Collection[bytes], timeout_s: float, *, quorum: bool = False) -> SizeEntries:
         """Ask one replica of each key, this node if possible. Other replicas are asked if it is slow.
 
         With `quorum`, a majority is asked and the newest record counts, so a replica that missed writes does not
@@ -63,7 +63,7 @@ class ValueSizes:
         missing = Counter(key for some in first.values() for key in some)
         now_s = asyncio.get_running_loop().time
         deadline_s = now_s() + timeout_s
-        newest: Entries = {}
+        newest: SizeEntries = {}
         while asked and any(count > 0 for count in missing.values()) and (left_s := deadline_s - now_s()) > 0:
             patience_s = min(SLOW_REPLICA_S, left_s) if spare else left_s
             done, _ = await asyncio.wait(asked, timeout=patience_s, return_when=asyncio.FIRST_COMPLETED)
@@ -78,19 +78,19 @@ class ValueSizes:
                         newest[key] = found[key]
         return newest
 
-    def _queue(self, node_id: int, keys: Sequence[bytes], timeout_s: float) -> asyncio.Future[Entries]:
+    def _queue(self, node_id: int, keys: Sequence[bytes], timeout_s: float) -> asyncio.Future[SizeEntries]:
         """Lookups that begin in the same turn of the event loop share their messages and disk queries."""
         if node_id not in self._queued:
             self._queued[node_id] = []
             self._parts.tasks.spawn(self._send(node_id, timeout_s), "look up the sizes of values")
-        found: asyncio.Future[Entries] = asyncio.get_running_loop().create_future()
+        found: asyncio.Future[SizeEntries] = asyncio.get_running_loop().create_future()
         self._queued[node_id].append((keys, found))
         return found
 
     async def _send(self, node_id: int, timeout_s: float) -> None:
         lookups = self._queued.pop(node_id)
         keys = list(dict.fromkeys(key for some, _ in lookups for key in some))
-        found: Entries = {}
+        found: SizeEntries = {}
         try:
             for start in range(0, len(keys), KEYS_MAX):
                 found |= {one.key: one for one in await self._ask(node_id, keys[start : start + KEYS_MAX], timeout_s)}
@@ -118,6 +118,6 @@ class ValueSizes:
         except StorageError:
             return entries  # the request meets the same error when it loads the values, and reports it
 
-    async def respond(self, request: DigestRead, respond: Respond, token: int) -> None:
+    async def handle(self, request: DigestRead, respond: Respond, token: int) -> None:
         """Tell a peer the sizes of the values in this node's replica."""
         respond(token, Digests([], tuple(await self._own_entries(request.keys))))

@@ -20,7 +20,7 @@ OnOutcomes = Callable[[Sequence[tuple[int, Any]]], None]
 Compute, a Computed."""
 
 
-class Batch(msgspec.Struct, eq=False):
+class ChangeBatch(msgspec.Struct, eq=False):
     """Changes of different keys."""
 
     changes: Sequence[tuple[bytes, Change | Compute]]
@@ -46,10 +46,10 @@ class Batch(msgspec.Struct, eq=False):
         return min(self.deadline_s, self.hint_s)
 
 
-Write = tuple[Batch, int]
+PendingWrite = tuple[ChangeBatch, int]
 
 
-def tell(write: Write, outcome: object) -> None:
+def tell(write: PendingWrite, outcome: object) -> None:
     """Tells whoever asked for this change what became of it."""
     batch, place = write
     safely(batch.on_outcomes, [(place, outcome)])
@@ -57,16 +57,16 @@ def tell(write: Write, outcome: object) -> None:
 
 def batch_of_one(
     key: bytes, change: Change | Compute, needed: int, deadline_s: float, on_outcome: Callable[[Any], None]
-) -> Batch:
+) -> ChangeBatch:
     """A single change."""
-    return Batch(((key, change),), needed, deadline_s, partial(tell_alone, on_outcome))
+    return ChangeBatch(((key, change),), needed, deadline_s, partial(tell_alone, on_outcome))
 
 
-def by_itself(write: Write, on_outcome: Callable[[Any], None]) -> Batch:
+def by_itself(write: PendingWrite, on_outcome: Callable[[Any], None]) -> ChangeBatch:
     """A change out of its batch, of whose outcome somebody else is told."""
     batch, place = write
     told = partial(tell_alone, on_outcome)
-    return Batch((batch.changes[place],), batch.needed, batch.deadline_s, told, passes=batch.passes)
+    return ChangeBatch((batch.changes[place],), batch.needed, batch.deadline_s, told, passes=batch.passes)
 
 
 def tell_alone(on_outcome: Callable[[Any], None], outcomes: Sequence[tuple[int, Any]]) -> None:

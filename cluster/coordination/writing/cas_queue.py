@@ -21,7 +21,7 @@ from typing import NamedTuple, TypeGuard, cast
 from msgspec.structs import replace
 
 from kvstore.cluster.coordination.driver import HasDeadline, ProtocolContext
-from kvstore.cluster.coordination.writing.batch import Batch, Write, by_itself, tell
+from kvstore.cluster.coordination.writing.batch import ChangeBatch, PendingWrite, by_itself, tell
 from kvstore.cluster.model.changes import Compute, Put
 from kvstore.cluster.model.intents import WriteIntent
 from kvstore.cluster.model.operations import Edit
@@ -30,9 +30,9 @@ from kvstore.cluster.protocol.messages import Change, Outcome
 from kvstore.cluster.protocol.retries import request_of
 from kvstore.storage.ballot import NONE
 
-MOMENT_S = 0.1
+GRACE_PERIOD_S = 0.1
 """For so long the one who was told has the key for himself: time enough to read and write it from another city."""
-HELD_S_MAX = 0.75
+CONFLICT_DELAY_S_MAX = 0.75
 """Nobody waits longer to hear of his refusal. Who comes again is where he was in the line."""
 RETRY_AFTER_S = 0.1
 Contestant = Put | Edit
@@ -44,7 +44,7 @@ class _Waiting(NamedTuple):
     turn: int
     came: int
     """A number that grows: what was seen in a proposal that began later was so while he waited."""
-    write: Write
+    write: PendingWrite
     told_by_s: float
     refusal: Conflict | None = None
 
@@ -57,25 +57,25 @@ class _Waiting(NamedTuple):
 class Contests:
     """Proposes changes that are on the condition that a version is there; where several meet, one at a time."""
 
-    def __init__(self, context: ProtocolContext, propose: Callable[[Batch], None]) -> None:
+    def __init__(self, context: ProtocolContext, propose: Callable[[ChangeBatch], None]) -> None:
         self.context = context
         self.propose = propose
         self.of: dict[bytes, Contest] = {}
         """By key."""
         self._turn = self._number = 0
 
-    def begin(self, write: Write, put: Contestant) -> None:
+    def begin(self, write: PendingWrite, put: Contestant) -> None:
         """Its outcome follows, by its deadline."""
         batch, place = write
         key = batch.changes[place][0]
-        told_by_s = min(batch.deadline_s, self.context.clock.monotonic_s() + HELD_S_MAX)
+        told_by_s = min(batch.deadline_s, self.context.clock.monotonic_s() + CONFLICT_DELAY_S_MAX)
         contest = self.of.get(key)
         if contest is not None:
             contest.enter(self._waiting(write, put.turn, told_by_s))
             return
         self.propose(by_itself(write, partial(self.ended, key, put, write, told_by_s)))
 
-    def _waiting(self, write: Write, turn: int, told_by_s: float, refusal: Conflict | None = None) -> _Waiting:
+    def _waiting(self, write: PendingWrite, turn: int, told_by_s: float, refusal: Conflict | None = None) -> _Waiting:
         """One who waits from now on; a turn of 0 is that of somebody new."""
         return _Waiting(turn or self._new_turn(), self.next_number(), write, told_by_s, refusal)
 
@@ -89,7 +89,7 @@ class Contests:
         self._turn = max(self._turn + 1, self.context.clock.wall_ms() << 10)
         return self._turn
 
-    def ended(self, key: bytes, put: Contestant, write: Write, told_by_s: float, outcome: Outcome) -> None:
+    def ended(self, key: bytes, put: Contestant, write: PendingWrite, told_by_s: float, outcome: Outcome) -> None:
         """Of one who was alone, or whom the others have left behind."""
         if not is_beaten(outcome):
             tell(write, outcome)
@@ -151,16 +151,16 @@ class Contest(HasDeadline):
         if not (self._called or self._proposed):
             if not self._line:
                 del contests.of[self._key]
-                contests.context.sweeper.discard(self)
+                contests.context.deadlines.discard(self)
                 self.deadline_s = float("inf")  # if this is within expire(), that is all the sweeper goes by
                 return
             one = heappop(self._line)
         refusal = None if one is None else self._refusal(one)
         if one is not None and refusal is not None:
-            self._called, self._moment_ends_s = one.turn, contests.context.clock.monotonic_s() + MOMENT_S
+            self._called, self._moment_ends_s = one.turn, contests.context.clock.monotonic_s() + GRACE_PERIOD_S
         self.deadline_s = min((waiting.told_by_s for waiting in self._line), default=float("inf"))
         self.deadline_s = min(self.deadline_s, self._moment_ends_s)
-        contests.context.sweeper.add(self)
+        contests.context.deadlines.add(self)
         if one is not None and refusal is not None:
             tell(one.write, replace(refusal, turn=one.turn))
         elif one is not None:
@@ -176,7 +176,10 @@ class Contest(HasDeadline):
 
     def _propose(self, one: _Waiting) -> None:
         contests = self._contests
-        self._proposed, self._moment_ends_s = contests.next_number(), contests.context.clock.monotonic_s() + MOMENT_S
+        self._proposed, self._moment_ends_s = (
+            contests.next_number(),
+            contests.context.clock.monotonic_s() + GRACE_PERIOD_S,
+        )
         self.deadline_s = min(self.deadline_s, self._moment_ends_s)
         contests.propose(by_itself(one.write, partial(self._ended, one, self._proposed)))
 

@@ -29,7 +29,7 @@ from typing import cast
 
 from msgspec.structs import replace
 
-from kvstore.cluster.coordination.writing.batch import Batch, Write, by_itself, tell
+from kvstore.cluster.coordination.writing.batch import ChangeBatch, PendingWrite, by_itself, tell
 from kvstore.cluster.model.changes import SETTLE, Put, is_plain_put
 from kvstore.cluster.model.operations import Edit, only_touch
 from kvstore.cluster.model.requests import Condition, ConditionKind, Conflict, Unknown, Written
@@ -40,20 +40,20 @@ from kvstore.cluster.runtime.ballot_clock import ballot_below
 from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record, is_intent
 
-ROOM = 63
+RESERVED_BALLOTS = 63
 """Ballots below one that is promised while others wait: so many writes can go before it. A millisecond has 4,096."""
 FOLDED_BYTES_MAX = 1 << 20
 """Each append copies the value."""
-APART_S_MAX = 1.0
+DEADLINE_SPREAD_S_MAX = 1.0
 """How far apart their deadlines may be: the earliest becomes that of all."""
-LEFT_S_MIN = 0.1
+REMAINING_S_MIN = 0.1
 """Who has less time left goes alone, so that others are not told `unknown` for his sake."""
 
 
-def coalesced(first: Write, waiting: deque[Write], majority: int, now_s: float) -> Write:
+def coalesce_puts(first: PendingWrite, waiting: deque[PendingWrite], majority: int, now_s: float) -> PendingWrite:
     """The write whose turn it is and those behind it that can go with it, as one; these wait no longer."""
     may_go = partial(_may_go, first, majority, now_s, is_plain_put)
-    along = list(takewhile(may_go, islice(waiting, ROOM))) if may_go(first) else []
+    along = list(takewhile(may_go, islice(waiting, RESERVED_BALLOTS))) if may_go(first) else []
     if not along:
         return first
     for _ in along:
@@ -61,20 +61,26 @@ def coalesced(first: Write, waiting: deque[Write], majority: int, now_s: float) 
     together = (first, *along)
     (last, place) = along[-1]
     deadline_s = min(batch.deadline_s for batch, _ in together)
-    return Batch((last.changes[place],), majority, deadline_s, partial(_tell_each, together)), 0
+    return ChangeBatch((last.changes[place],), majority, deadline_s, partial(_tell_each, together)), 0
 
 
-def _may_go(first: Write, majority: int, now_s: float, is_alike: Callable[[object], bool], write: Write) -> bool:
+def _may_go(
+    first: PendingWrite, majority: int, now_s: float, is_alike: Callable[[object], bool], write: PendingWrite
+) -> bool:
     batch, place = write
     apart_s = abs(batch.deadline_s - first[0].deadline_s)
     left_s = batch.deadline_s - now_s
-    is_in_time = apart_s <= APART_S_MAX and left_s >= LEFT_S_MIN
+    is_in_time = apart_s <= DEADLINE_SPREAD_S_MAX and left_s >= REMAINING_S_MIN
     return is_in_time and batch.needed <= majority and is_alike(batch.changes[place][1])
 
 
 def folded(
-    writes: Sequence[Write], prepared: Prepared, majority: int, now_s: float, again: Callable[[list[Write]], None]
-) -> tuple[Write, Record, int] | None:
+    writes: Sequence[PendingWrite],
+    prepared: Prepared,
+    majority: int,
+    now_s: float,
+    again: Callable[[list[PendingWrite]], None],
+) -> tuple[PendingWrite, Record, int] | None:
     """Those of the first of these that are edits and apply, as one put under the prepared ballot; its record; how many.
 
     The base has not expired. again: is given them where it turns out to be there no longer.
@@ -120,20 +126,20 @@ def folded(
 
     deadline_s = min(batch.deadline_s for batch, _ in together)
     return (
-        (Batch(((key, put),), majority, deadline_s, ended, is_folded=True), 0),
+        (ChangeBatch(((key, put),), majority, deadline_s, ended, is_folded=True), 0),
         retries.successor(put, base, record),
         len(edits),
     )
 
 
 def logged_run(
-    writes: Sequence[Write],
+    writes: Sequence[PendingWrite],
     prepared: Prepared,
     majority: int,
     now_s: float,
     may_use_ballot: Callable[[object], bool],
-    again: Callable[[list[Write]], None],
-) -> tuple[Write, Record, int] | None:
+    again: Callable[[list[PendingWrite]], None],
+) -> tuple[PendingWrite, Record, int] | None:
     """Combine the leading retry-safe writes into one proposal. Return its write, its record and their number.
 
     The base has not expired. Writes whose results are not in the record that is settled in the end go to `again`.
@@ -177,15 +183,15 @@ def logged_run(
             again(undecided)
 
     key = writes[0][0].changes[writes[0][1]][0]
-    batch = Batch(((key, SETTLE),), majority, min(one.deadline_s for one, _ in together), ended, is_folded=True)
+    batch = ChangeBatch(((key, SETTLE),), majority, min(one.deadline_s for one, _ in together), ended, is_folded=True)
     return (batch, 0), record.under(prepared.ballot, weak=False), count
 
 
-def _tell_in_doubt(write: Write, outcome: Outcome) -> None:
+def _tell_in_doubt(write: PendingWrite, outcome: Outcome) -> None:
     tell(write, retries.in_doubt(outcome, write[0].needed))
 
 
-def _tell_each(together: Sequence[Write], outcomes: Sequence[tuple[int, Outcome]]) -> None:
+def _tell_each(together: Sequence[PendingWrite], outcomes: Sequence[tuple[int, Outcome]]) -> None:
     ((_, outcome),) = outcomes
     for place, write in enumerate(together, 1):
         tell(write, outcome_of_earlier(outcome, len(together) - place))
@@ -198,12 +204,12 @@ def outcome_of_earlier(outcome: Outcome, steps: int) -> Outcome:
     return outcome
 
 
-def take_refused(waiting: deque[Write], count: int, settled: Record | None) -> list[Write]:
+def take_refused(waiting: deque[PendingWrite], count: int, settled: Record | None) -> list[PendingWrite]:
     """Takes the first writes out of the queue, up to `count`, as far as none applies to what is on a majority.
 
     What expires may have done so for one of them and not for another: each finds that out by itself.
     """
-    refused: list[Write] = []
+    refused: list[PendingWrite] = []
     if settled is not None and (settled.expires_at_ms or is_intent(settled)):
         return refused
     ballot = settled.ballot if settled is not None else NONE

@@ -21,7 +21,7 @@ from kvstore.storage.record import ReplicaState
 
 ANNOUNCED_S = 2.0
 """How long after its latest weak write in a partition a node relies on it that the primary knows."""
-ALONE_S = 2 * ANNOUNCED_S
+QUIET_PERIOD_S = 2 * ANNOUNCED_S
 """How long a primary must have heard of nobody."""
 ANNOUNCING_S_MAX = 0.05
 """How long a weak write waits for the primary at most: far longer than a healthy answer takes."""
@@ -41,14 +41,14 @@ class ContentionTracker:
 
     def note_other_proposer(self) -> None:
         """Others were there as primaries, or may have been."""
-        self._others_until_s = self._now_s() + ALONE_S
+        self._others_until_s = self._now_s() + QUIET_PERIOD_S
 
     def is_uncontended(self, partition: int, state: ReplicaState | None) -> bool:
         """Whether nobody else seems to be at a key. state: what this node's replica has of it in memory."""
         now_s = self._now_s()
         if (count := self._weak_accepts[partition]) != self._seen[partition]:
             self._seen[partition] = count
-            self._alone_from_s[partition] = now_s + ALONE_S
+            self._alone_from_s[partition] = now_s + QUIET_PERIOD_S
         if now_s < self._others_until_s or now_s < self._alone_from_s[partition]:
             return False
         highest = NONE if state is None else max(state.promised, state.ballot)

@@ -13,8 +13,8 @@ from collections.abc import Callable
 from functools import partial
 
 from kvstore.cluster.coordination.driver import ProtocolContext
-from kvstore.cluster.coordination.hints import size_of
-from kvstore.cluster.coordination.pending_versions import OldestOrigins
+from kvstore.cluster.coordination.hints import stored_size
+from kvstore.cluster.coordination.pending_versions import PendingVersions
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.changes import RENEW, Merge
 from kvstore.cluster.model.requests import Written
@@ -26,12 +26,12 @@ from kvstore.storage.record import Record
 INTERVAL_S = 0.5
 """Pause between two looks. What was just pushed out is mostly superseded by what pushed it out, and that takes a
 moment to be settled."""
-AT_ONCE = 16
+CONCURRENT_MERGES_MAX = 16
 """Merges under way at a time, so that a long list does not crowd out the applications."""
-ATTEMPT_S = 5.0
+MERGE_TIMEOUT_S = 5.0
 
 
-class MergeBack:
+class DisplacedWrites:
     """The records kept aside by this node, in memory with their values, and the task that brings them back."""
 
     def __init__(
@@ -44,8 +44,8 @@ class MergeBack:
         self._records: dict[bytes, dict[int, Record]] = {}
         self._under_way: set[bytes] = set()
         self._next: deque[bytes] = deque()
-        self._failures_left = AT_ONCE
-        self._versions = OldestOrigins()
+        self._failures_left = CONCURRENT_MERGES_MAX
+        self._versions = PendingVersions()
         self._count = 0
         self.size_bytes = 0
         """Of all of them, as hints count (cluster/coordination/hints.py)."""
@@ -55,11 +55,11 @@ class MergeBack:
     def __len__(self) -> int:
         return self._count
 
-    def oldest(self, partition: int) -> int | None:
+    def oldest_version(self, partition: int) -> int | None:
         """The lowest origin of the partition that is kept aside; None when there is none."""
         return self._versions.oldest(partition)
 
-    def kept(self) -> set[tuple[bytes, int]]:
+    def keys_and_versions(self) -> set[tuple[bytes, int]]:
         """Key and origin of each."""
         return {(key, version) for key, records in self._records.items() for version in records}
 
@@ -72,21 +72,21 @@ class MergeBack:
         partition = self._partition_of(key)
         self._versions.add(partition, (key, record.version), record.version)
         self._count += 1
-        self.size_bytes += size_of(key, record)
+        self.size_bytes += stored_size(key, record)
         safely(self.on_added, partition, record.version)
 
     async def run(self) -> None:
         """Merges, for ever. A slow primary holds back its own keys only."""
         while True:
             await asyncio.sleep(INTERVAL_S)
-            self._failures_left = AT_ONCE
+            self._failures_left = CONCURRENT_MERGES_MAX
             if not self._next:
                 self._next.extend(key for key in self._records if key not in self._under_way)
             self._merge_next()
 
     def _merge_next(self) -> None:
         """As many as may be under way. Once too many of them failed, the rest waits for the next look."""
-        while self._next and self._failures_left > 0 and len(self._under_way) < AT_ONCE:
+        while self._next and self._failures_left > 0 and len(self._under_way) < CONCURRENT_MERGES_MAX:
             key = self._next.popleft()
             if key in self._records and key not in self._under_way:
                 safely(self._merge, key)
@@ -99,7 +99,7 @@ class MergeBack:
         self._propose(key, Merge(record), partial(self._merged, key, record.version))
 
     def _propose(self, key: bytes, change: Change, ended: Callable[[Outcome], None]) -> None:
-        deadline_s = self._context.clock.monotonic_s() + ATTEMPT_S
+        deadline_s = self._context.clock.monotonic_s() + MERGE_TIMEOUT_S
         self._under_way.add(key)
         try:
             self._context.submit(key, change, self._topology().majority, deadline_s, ended)
@@ -129,7 +129,7 @@ class MergeBack:
         partition = self._partition_of(key)
         for old in [old for old in records if old <= version]:
             self._count -= 1
-            self.size_bytes -= size_of(key, records.pop(old))
+            self.size_bytes -= stored_size(key, records.pop(old))
             self._versions.remove(partition, (key, old))
             self._forget(key, old)
         if not records:

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from kvstore.cluster.admission.controller import Admission
 from kvstore.cluster.coordination.driver import BUDGET_SHARE, SLOW_REPLICA_S, HasDeadline, ProtocolContext
-from kvstore.cluster.coordination.writing.batch import Batch, tell
+from kvstore.cluster.coordination.writing.batch import ChangeBatch, tell
 from kvstore.cluster.coordination.writing.primary import Primary
 from kvstore.cluster.membership.health import NodeHealth
 from kvstore.cluster.membership.topology import Topology
@@ -44,18 +44,18 @@ from kvstore.cluster.runtime.clock import Clock
 from kvstore.cluster.runtime.tasks import safely
 from kvstore.storage.keyspace import slices_of
 
-OfferToOthers = Callable[[Batch, Sequence[int], tuple[int, ...]], None]
+OfferToOthers = Callable[[ChangeBatch, Sequence[int], tuple[int, ...]], None]
 """See Coordinator.submit."""
 
 
-class Forwarding(HasDeadline):
+class ForwardedWrites(HasDeadline):
     """Some changes of a batch that have one primary, until each has an outcome or goes on to another node.
 
     The primary tells of each as soon as it has ended, so that one that hangs holds up none of the others.
     """
 
     def __init__(
-        self, context: ProtocolContext, batch: Batch, places: Sequence[int], offer_to_others: OfferToOthers
+        self, context: ProtocolContext, batch: ChangeBatch, places: Sequence[int], offer_to_others: OfferToOthers
     ) -> None:
         self._context = context
         self._batch = batch
@@ -71,7 +71,7 @@ class Forwarding(HasDeadline):
         batch = self._batch
         self._primary = primary
         self._refused_by = refused_by
-        context.sweeper.add(self)
+        context.deadlines.add(self)
         budget_ms = int((batch.deadline_s - context.clock.monotonic_s()) * BUDGET_SHARE * 1000)
         changes = cast("list[tuple[bytes, Put]]", [batch.changes[place] for place in self._waiting.values()])
         request: Forward | ForwardMany
@@ -82,18 +82,18 @@ class Forwarding(HasDeadline):
             request = Forward(*changes[0], batch.needed, budget_ms, batch.passes)
         else:  # only puts come in batches
             request = ForwardMany(changes, batch.needed, budget_ms)
-        context.transport.send(primary, request, self._answered)
+        context.transport.send(primary, request, self._on_reply)
 
     def expire(self, now_s: float) -> None:
         """They were handed over, and for these nothing came back in time."""
-        self._nobody_knows(self._end())
+        self._report_unknown(self._end())
 
     def on_slow_replicas(self) -> None:
         """An answer takes its time; but who is silent altogether is not waited for."""
         if not self._context.transport.is_alive(self._primary):
             self._lost()
 
-    def _answered(self, node_id: int, answer: PeerResult) -> None:
+    def _on_reply(self, node_id: int, answer: PeerResult) -> None:
         if not self._waiting:
             return
         if type(answer) is Forwarded and len(self._waiting) == 1:
@@ -114,41 +114,41 @@ class Forwarding(HasDeadline):
         """They may be done there, now or later."""
         change = self._batch.changes[next(iter(self._waiting.values()))][1]
         if isinstance(change, Put | Edit):
-            self._nobody_knows(self._end())
+            self._report_unknown(self._end())
         elif isinstance(change, Merge):
             self._go_on(replace(self._batch, on_outcomes=partial(_tell_in_doubt, self._batch)))
         else:
             self._go_on(self._batch)
 
-    def _go_on(self, batch: Batch) -> None:
+    def _go_on(self, batch: ChangeBatch) -> None:
         self._offer_to_others(batch, self._end(), (*self._refused_by, self._primary))
 
     def _end(self) -> list[int]:
         """Those that were left, which are no longer waited for here."""
-        self._context.sweeper.discard(self)
+        self._context.deadlines.discard(self)
         left = list(self._waiting.values())
         self._waiting = {}
         return left
 
-    def _nobody_knows(self, places: list[int]) -> None:
+    def _report_unknown(self, places: list[int]) -> None:
         if places:
             batch = self._batch
             safely(batch.on_outcomes, [(place, _unknown(batch, place)) for place in places])
 
 
-def _unknown(batch: Batch, place: int) -> Unknown:
+def _unknown(batch: ChangeBatch, place: int) -> Unknown:
     change = batch.changes[place][1]
     return Unknown(batch.needed, 0, (), change.record.version if isinstance(change, Merge) else None)
 
 
-def _tell_in_doubt(batch: Batch, outcomes: Sequence[tuple[int, Outcome]]) -> None:
+def _tell_in_doubt(batch: ChangeBatch, outcomes: Sequence[tuple[int, Outcome]]) -> None:
     """Somebody may do it who is not waited for any more: nobody may say that it is surely not done."""
     for place, outcome in outcomes:
         is_refused = isinstance(outcome, Unavailable | Overloaded)
         tell((batch, place), _unknown(batch, place) if is_refused else outcome)
 
 
-class Forwards:
+class ForwardHandler:
     """What other nodes forward to this one, because it is the primary of their keys."""
 
     def __init__(
@@ -194,7 +194,7 @@ class Forwards:
             respond(token, Forwarded(outcomes[0][1]) if is_alone else ForwardedMany(list(outcomes), is_last=not count))
 
         passes = forward.passes if isinstance(forward, Forward) else 0
-        self._primary.submit(Batch(changes, forward.needed, began_s + left_s, ended, passes=passes), range(count))
+        self._primary.submit(ChangeBatch(changes, forward.needed, began_s + left_s, ended, passes=passes), range(count))
 
     def _why_unfit(self, left_s: float, changes: Sequence[tuple[bytes, Change]]) -> str | None:
         """Why nothing is done with these changes; None where they may be begun."""

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from itertools import takewhile
 
 from kvstore.cluster.coordination.driver import HasDeadline, ProtocolContext
-from kvstore.cluster.coordination.writing.batch import Write, tell
+from kvstore.cluster.coordination.writing.batch import PendingWrite, tell
 from kvstore.cluster.coordination.writing.key_queue import QUEUE_MAX, RETRY_AFTER_S
 from kvstore.cluster.model.changes import Settle
 from kvstore.cluster.model.intents import BUSY, Attempt, ResolveIntent, WriteIntent, intent_of
@@ -27,22 +27,22 @@ HOLDS_LEFT_MIN = 2
 NEVER = float("inf")
 
 
-class Line(HasDeadline):
+class IntentWaitQueue(HasDeadline):
     """That of one key, while it is held or somebody waits."""
 
-    def __init__(self, lines: Lines, key: bytes) -> None:
+    def __init__(self, lines: IntentWaitQueues, key: bytes) -> None:
         self._lines = lines
         self.key = key
         self.holder: Attempt | None = None
-        self.since_s = 0.0
-        self.waiting: deque[Write] = deque()
+        self.held_since_s = 0.0
+        self.waiting: deque[PendingWrite] = deque()
 
     def expire(self, now_s: float) -> None:
         """Those whose time ran out here are told so: nothing of them is applied."""
         overdue = [write for write in self.waiting if write[0].deadline_s <= now_s]
         self.waiting = deque(write for write in self.waiting if write[0].deadline_s > now_s)
         self.deadline_s = min((batch.deadline_s for batch, _ in self.waiting), default=NEVER)
-        self._lines.context.sweeper.add(self)
+        self._lines.context.deadlines.add(self)
         for write in overdue:
             tell(write, Overloaded(RETRY_AFTER_S))
 
@@ -59,16 +59,16 @@ class Line(HasDeadline):
         hopeless = takewhile(lambda write: write[0].deadline_s < until_s and _is_first_lock(write), self.waiting)
         self.waiting.rotate(-len(list(hopeless)))
 
-    def turn_away(self, is_in_vain: Callable[[WriteIntent], bool]) -> None:
+    def reject_intents(self, is_in_vain: Callable[[WriteIntent], bool]) -> None:
         """These locks wait no longer; their coordinators try anew."""
-        waiting, self.waiting, turned = self.waiting, deque(), deque[Write]()
+        waiting, self.waiting, turned = self.waiting, deque(), deque[PendingWrite]()
         for write in waiting:
             is_turned = isinstance(change := _change_of(write), WriteIntent) and is_in_vain(change)
             (turned if is_turned else self.waiting).append(write)
         for write in turned:
             tell(write, BUSY)
 
-    def looked_after(self, holder: Attempt, *, is_over: bool) -> None:
+    def on_checked(self, holder: Attempt, *, is_over: bool) -> None:
         """is_over: whether there is no reason to watch that intent any longer."""
         if self.holder == holder and is_over:
             self._lines.let_go(self)
@@ -76,40 +76,40 @@ class Line(HasDeadline):
             self.slow_after_s = self._lines.context.clock.monotonic_s() + PATIENCE_S
 
 
-class Lines:
+class IntentWaitQueues:
     """One primary's."""
 
-    look_after: Callable[[Line, Attempt], None]
+    look_after: Callable[[IntentWaitQueue, Attempt], None]
     """Ends the intent if its attempt was left, and tells the line. Set by transactions/transactions.py."""
 
-    def __init__(self, context: ProtocolContext, put_first: Callable[[bytes, list[Write]], None]) -> None:
+    def __init__(self, context: ProtocolContext, put_first: Callable[[bytes, list[PendingWrite]], None]) -> None:
         """put_first: has these proposed before all others that wait for their turn at the key."""
         self.context = context
         self._put_first = put_first
-        self.of: dict[bytes, Line] = {}
+        self.by_key: dict[bytes, IntentWaitQueue] = {}
 
     def settled(self, key: bytes, change: object, record: Record | None, *, is_new: bool) -> None:
         """The change has left this on a majority. is_new: whether it put it there."""
         intent = intent_of(record)
-        line = self.of.get(key)
+        line = self.by_key.get(key)
         if intent is None:
             if line is not None and (line.holder is not None or type(change) is WriteIntent):
                 self.let_go(line)
             return
         if line is None:
-            line = self.of[key] = Line(self, key)
-            self.context.sweeper.add(line)
+            line = self.by_key[key] = IntentWaitQueue(self, key)
+            self.context.deadlines.add(line)
         if line.holder != intent.attempt:
-            line.holder, line.since_s = intent.attempt, self.context.clock.monotonic_s()
-            line.slow_after_s = line.since_s + (PATIENCE_S if is_new else 0)
+            line.holder, line.held_since_s = intent.attempt, self.context.clock.monotonic_s()
+            line.slow_after_s = line.held_since_s + (PATIENCE_S if is_new else 0)
             if intent.attempt.has_precedence:
-                line.turn_away(lambda lock: lock.holds_others)
+                line.reject_intents(lambda lock: lock.holds_others)
 
-    def take(self, write: Write) -> bool:
+    def take(self, write: PendingWrite) -> bool:
         """Whether its key is held by another; then it waits here, or is told why not."""
         batch, place = write
         key, change = batch.changes[place]
-        line = self.of.get(key)
+        line = self.by_key.get(key)
         if line is None or line.holder is None:
             return False
         match change:
@@ -128,30 +128,30 @@ class Lines:
         line.deadline_s = min(line.deadline_s, batch.deadline_s)
         return True
 
-    def let_go(self, line: Line) -> None:
+    def let_go(self, line: IntentWaitQueue) -> None:
         """Nobody holds it: those go on that are before the next who will, and that one."""
         now_s = self.context.clock.monotonic_s()
         line.holder = None
         line.slow_after_s = now_s + PATIENCE_S
         if len(line.waiting) >= LONG:
-            line.pass_over(now_s + HOLDS_LEFT_MIN * (now_s - line.since_s))
-        going: list[Write] = []
+            line.pass_over(now_s + HOLDS_LEFT_MIN * (now_s - line.held_since_s))
+        going: list[PendingWrite] = []
         while line.waiting and not (going and type(_change_of(going[-1])) is WriteIntent):
             going.append(line.waiting.popleft())
         if not line.waiting:
-            del self.of[line.key]
-            self.context.sweeper.discard(line)
+            del self.by_key[line.key]
+            self.context.deadlines.discard(line)
         if going:
             self._put_first(line.key, going)
 
 
-def _change_of(write: Write) -> object:
+def _change_of(write: PendingWrite) -> object:
     return write[0].changes[write[1]][1]
 
 
-def _is_first_lock(write: Write) -> bool:
+def _is_first_lock(write: PendingWrite) -> bool:
     return isinstance(change := _change_of(write), WriteIntent) and not change.holds_others
 
 
-def _holds_others(write: Write) -> bool:
+def _holds_others(write: PendingWrite) -> bool:
     return isinstance(change := _change_of(write), WriteIntent) and change.holds_others

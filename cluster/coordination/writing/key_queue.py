@@ -12,7 +12,7 @@ from collections import deque
 from itertools import islice
 
 from kvstore.cluster.coordination.driver import HasDeadline
-from kvstore.cluster.coordination.writing.batch import Write, tell
+from kvstore.cluster.coordination.writing.batch import PendingWrite, tell
 from kvstore.cluster.model.requests import Overloaded
 
 QUEUE_MAX = 1_000
@@ -20,9 +20,9 @@ QUEUE_MAX = 1_000
 QUEUE_MIN = 32
 """So many may wait in any case, if they make their deadlines: where turns are slow, for values are large, few clients
 are a long queue."""
-SHORT_S = 0.3
+SHORT_WAIT_S = 0.3
 """A queue that takes no longer is short. 96 clients that write one key make 0.1 to 0.2 s."""
-LONG_S = 0.5
+BURST_S = 0.5
 """How long it may be longer: a burst goes away by itself."""
 WEIGHT = 0.2
 """Of the newest turn in the running mean."""
@@ -33,7 +33,7 @@ class KeyQueue(HasDeadline):
     """The queue of one key; somebody's turn it is, whether others wait or not. Made and dropped with each write."""
 
     def __init__(self) -> None:
-        self.waiting: deque[Write] = deque()
+        self.waiting: deque[PendingWrite] = deque()
         self.behind = 0
         """How many of these had come already when replicas were first asked for what becomes of the present turn."""
         self.roomy = 0
@@ -44,28 +44,28 @@ class KeyQueue(HasDeadline):
         """How long a turn takes for each write in it; 0 before one was seen from its beginning to its end."""
         self._began_s = self._short_s = float("-inf")
 
-    def too_long_s(self, now_s: float, deadline_s: float) -> float:
+    def excessive_wait_s(self, now_s: float, deadline_s: float) -> float:
         """How long one more would wait, where that is too long; 0 where it may join."""
         count = len(self.waiting)
         wait_s = (count + 1) * self._turn_s
-        if wait_s <= SHORT_S / 2:  # not at SHORT_S itself, where a queue is that others are kept out of
+        if wait_s <= SHORT_WAIT_S / 2:  # not at SHORT_S itself, where a queue is that others are kept out of
             self._short_s = now_s
-        is_long = count >= QUEUE_MIN and wait_s > SHORT_S and now_s - self._short_s > LONG_S
+        is_long = count >= QUEUE_MIN and wait_s > SHORT_WAIT_S and now_s - self._short_s > BURST_S
         if count >= QUEUE_MAX or is_long or now_s + wait_s > deadline_s:
-            return max(wait_s, SHORT_S / QUEUE_MAX)
+            return max(wait_s, SHORT_WAIT_S / QUEUE_MAX)
         return 0.0
 
-    def join(self, write: Write) -> None:
+    def join(self, write: PendingWrite) -> None:
         """One more waits."""
         self.waiting.append(write)
         self.deadline_s = min(self.deadline_s, write[0].deadline_s)
 
-    def put_first(self, writes: list[Write]) -> None:
+    def put_first(self, writes: list[PendingWrite]) -> None:
         """These have waited elsewhere, since before the present turn."""
         self.waiting.extendleft(reversed(writes))
         self.deadline_s = min(self.deadline_s, *(batch.deadline_s for batch, _ in writes))
 
-    def turn_begins(self, now_s: float) -> None:
+    def begin_proposal(self, now_s: float) -> None:
         """The next one's, right after that of the one before."""
         if self._began_s > float("-inf"):
             took_s = (now_s - self._began_s) / self.served

@@ -28,11 +28,17 @@ from typing import cast
 import structlog
 
 from kvstore.cluster.coordination.driver import ProtocolContext, ProtocolDriver
-from kvstore.cluster.coordination.writing.batch import Batch, Write, tell
+from kvstore.cluster.coordination.writing.batch import ChangeBatch, PendingWrite, tell
 from kvstore.cluster.coordination.writing.cas_queue import Contests, contestant_in
-from kvstore.cluster.coordination.writing.coalescing import ROOM, coalesced, folded, logged_run, take_refused
+from kvstore.cluster.coordination.writing.coalescing import (
+    RESERVED_BALLOTS,
+    coalesce_puts,
+    folded,
+    logged_run,
+    take_refused,
+)
 from kvstore.cluster.coordination.writing.contention import ContentionTracker
-from kvstore.cluster.coordination.writing.intent_waiters import Lines
+from kvstore.cluster.coordination.writing.intent_waiters import IntentWaitQueues
 from kvstore.cluster.coordination.writing.key_queue import KeyQueue
 from kvstore.cluster.coordination.writing.rounds import Turn, messages_of, votes_of
 from kvstore.cluster.coordination.writing.strong_rounds import AcceptRound, ComparingPrepareRound, PrepareRound
@@ -106,21 +112,21 @@ class Primary:
         self._floor_of = floor_of
         self.context = context
         self.prepared = prepared
-        self.company = company
+        self.contention = company
         self._clock_offset_max_ms = int(clock_offset_max_s * 1000)
         self._now_s = context.clock.monotonic_s
         self.queues: dict[bytes, KeyQueue | None] = {}
         """Of the keys at which somebody has the turn; None where nobody has waited for his."""
-        self._turn = Turn(context, topology, self._propose, in_any_order=True)
+        self._tick_batch = Turn(context, topology, self._propose, in_any_order=True)
         self._contests = Contests(context, partial(self.submit, is_called=True))
-        self.lines = Lines(context, self._put_first)
-        self.refused = 0
+        self.intent_waiters = IntentWaitQueues(context, self._put_first)
+        self.rejected = 0
         """Changes that found the queue of their key too long."""
-        self.may_begin: Callable[[Write], bool] | None = None
+        self.may_begin: Callable[[PendingWrite], bool] | None = None
         """Set while primaries change (succession.py), and then asked about each write whose turn it is."""
-        self.resume = self._turn.add
+        self.resume = self._tick_batch.add
 
-    def submit(self, batch: Batch, places: Sequence[int] = (0,), *, is_called: bool = False) -> None:
+    def submit(self, batch: ChangeBatch, places: Sequence[int] = (0,), *, is_called: bool = False) -> None:
         """Proposes the changes at these places, each once those before it on its key have ended.
 
         Each has its outcome exactly once, by the deadline. is_called: it is this one's turn among those that compare
@@ -138,9 +144,9 @@ class Primary:
                 self._wait(key, (batch, place))
             else:
                 queues[key] = None
-                self._turn.add((batch, place))
+                self._tick_batch.add((batch, place))
 
-    def _admit(self, write: Write) -> bool:
+    def _admit(self, write: PendingWrite) -> bool:
         """Register the attempt of a retry-safe write, which always comes alone. Return False if it was refused."""
         key, change = write[0].changes[write[1]]
         request = retries.request_of(change)
@@ -164,25 +170,25 @@ class Primary:
         is_owner = self._may_use(key, NONE + 1, topology, change)
         return is_owner and self.unprepared.may_skip_prepare(request, ballot, self.prepared.own_state(key))
 
-    def _wait(self, key: bytes, write: Write) -> None:
+    def _wait(self, key: bytes, write: PendingWrite) -> None:
         queue = self.queues[key]
         if queue is None:
             queue = self.queues[key] = KeyQueue()
-        wait_s = queue.too_long_s(self._now_s(), write[0].deadline_s)
+        wait_s = queue.excessive_wait_s(self._now_s(), write[0].deadline_s)
         if wait_s and not keeps_others_waiting(write[0].changes[write[1]][1]):
-            self.refused += 1
+            self.rejected += 1
             tell(write, Overloaded(wait_s))
         else:
             queue.join(write)
             if len(queue.waiting) == 1:
-                self.context.sweeper.add(queue)
+                self.context.deadlines.add(queue)
 
-    def _put_first(self, key: bytes, writes: list[Write]) -> None:
+    def _put_first(self, key: bytes, writes: list[PendingWrite]) -> None:
         """These have had their turn in vain."""
         is_free = key not in self.queues
         queue = self.queues[key] = self.queues.get(key) or KeyQueue()
         queue.put_first(writes)
-        self.context.sweeper.add(queue)
+        self.context.deadlines.add(queue)
         if is_free:
             self.release(key)
 
@@ -190,30 +196,30 @@ class Primary:
         """The change of this key is decided: the one that waits longest begins."""
         queue = self.queues[key]
         if queue is not None and queue.waiting:
-            queue.turn_begins(self._now_s())
-            self._turn.add(queue.waiting.popleft())
+            queue.begin_proposal(self._now_s())
+            self._tick_batch.add(queue.waiting.popleft())
             return
         del self.queues[key]
         if queue is not None:
-            self.context.sweeper.discard(queue)
+            self.context.deadlines.discard(queue)
 
     # -- what goes together ------------------------------------------------------------------------------------------
 
-    def _propose(self, writes: list[Write], alive: list[int], topology: Topology) -> None:
+    def _propose(self, writes: list[PendingWrite], alive: list[int], topology: Topology) -> None:
         """Begins these, which have the same replicas."""
         accepts: list[Accept] = []
-        accepted: list[Write] = []
+        accepted: list[PendingWrite] = []
         first_accepts: list[Accept] = []
-        first_accepted: list[Write] = []
+        first_accepted: list[PendingWrite] = []
         prepares: list[Prepare] = []
-        prepared_for: list[Write] = []
+        prepared_for: list[PendingWrite] = []
         comparing: list[Prepare] = []
-        compared_for: list[Write] = []
+        compared_for: list[PendingWrite] = []
         next_ballots = iter(self.context.ballots.ticks(len(writes)))
         expired_up_to = self.prepared.expired_up_to()
         there = votes_of(writes, topology)(alive)
         if there < topology.n:
-            self.company.note_other_proposer()
+            self.contention.note_other_proposer()
         for write in self._beginning(writes):
             batch, place = write
             key, change = batch.changes[place]
@@ -246,14 +252,20 @@ class Primary:
                 comparing.append(Prepare(key, ballot))
                 compared_for.append(write)
             else:
-                safely(self.converse, write, topology)
+                safely(self.run_full_paxos, write, topology)
         self.send(accepts, accepted, alive, topology)
         self.send(first_accepts, first_accepted, alive, topology)  # apart: these may have to be read from disk first
         self._prepare(prepares, prepared_for, alive, topology, compares=False)
         self._prepare(comparing, compared_for, alive, topology, compares=True)
 
     def _prepare(
-        self, prepares: list[Prepare], writes: list[Write], alive: list[int], topology: Topology, *, compares: bool
+        self,
+        prepares: list[Prepare],
+        writes: list[PendingWrite],
+        alive: list[int],
+        topology: Topology,
+        *,
+        compares: bool,
     ) -> None:
         kind = ComparingPrepareRound if compares else PrepareRound
         for first in range(0, len(prepares), PREPARES_MAX):
@@ -270,7 +282,7 @@ class Primary:
         return state.record is None or state.record.fences is None
 
     def go_on_prepared(
-        self, write: Write, prepared: Prepared, node_ids: tuple[int, ...], topology: Topology
+        self, write: PendingWrite, prepared: Prepared, node_ids: tuple[int, ...], topology: Topology
     ) -> Accept | None:
         """Continue a write whose ballot these replicas have just promised. Return its accept, if it has one yet."""
         key, change = write[0].changes[write[1]]
@@ -279,26 +291,26 @@ class Primary:
             self.decided(write, topology, Refuted(None, node_ids))
             return None
         if not self._may_use(key, prepared.ballot, topology, change):
-            self.converse(write, topology)
+            self.run_full_paxos(write, topology)
             return None
         accept = self._accept(key, change, prepared, self.context.ballots.tick())
         if accept is None:
-            self.converse(write, topology, just_promised=node_ids)
+            self.run_full_paxos(write, topology, just_promised=node_ids)
         return accept
 
-    def _beginning(self, writes: list[Write]) -> list[Write]:
+    def _beginning(self, writes: list[PendingWrite]) -> list[PendingWrite]:
         """Those that wait neither for another primary nor for a transaction."""
         if self.may_begin is not None:
             writes = list(filter(self.may_begin, writes))
-        return [write for write in writes if not self._stands_in_line(write)] if self.lines.of else writes
+        return [write for write in writes if not self._stands_in_line(write)] if self.intent_waiters.by_key else writes
 
-    def _stands_in_line(self, write: Write) -> bool:
-        if is_taken := self.lines.take(write):
+    def _stands_in_line(self, write: PendingWrite) -> bool:
+        if is_taken := self.intent_waiters.take(write):
             self.release(write[0].changes[write[1]][0])
         return is_taken
 
     def _is_alone(self, key: bytes, topology: Topology) -> bool:
-        return self.company.is_uncontended(partition_of(key, topology.partitions), self.prepared.own_state(key))
+        return self.contention.is_uncontended(partition_of(key, topology.partitions), self.prepared.own_state(key))
 
     def _accept(self, key: bytes, change: Change | Compute, prepared: Prepared, next_ballot: int) -> Accept | None:
         """What is sent where nothing stands in the way of a prepared ballot; if something does, it stays prepared."""
@@ -312,15 +324,15 @@ class Primary:
         return accept
 
     def _accept_with_others(
-        self, write: Write, prepared: Prepared, queue: KeyQueue, topology: Topology
-    ) -> tuple[Write, Accept | None]:
+        self, write: PendingWrite, prepared: Prepared, queue: KeyQueue, topology: Topology
+    ) -> tuple[PendingWrite, Accept | None]:
         """The same at a key where others wait: those that can go along do."""
-        next_ballot = self.context.ballots.tick(room=ROOM)
+        next_ballot = self.context.ballots.tick(room=RESERVED_BALLOTS)
         key, change = write[0].changes[write[1]]
         is_logged = retries.request_of(change) is not None
         is_live = prepared.base is not None and not prepared.base.is_expired(self.context.ballots.now_ms())
         if is_live and (is_logged or type(change) is Edit):
-            some = [write, *islice(queue.waiting, ROOM if prepared.ballot == queue.roomy else 0)]
+            some = [write, *islice(queue.waiting, RESERVED_BALLOTS if prepared.ballot == queue.roomy else 0)]
             now_s = self._now_s()
             again = partial(self._put_first, key)
             if is_logged:
@@ -337,7 +349,7 @@ class Primary:
                 return write, Accept(key, record, next_ballot)
         if prepared.ballot == queue.roomy:
             count = len(queue.waiting)
-            write = coalesced(write, queue.waiting, topology.majority, self._now_s())
+            write = coalesce_puts(write, queue.waiting, topology.majority, self._now_s())
             queue.served += count - len(queue.waiting)
         batch, place = write
         accept = self._accept(*batch.changes[place], prepared, next_ballot)
@@ -345,15 +357,15 @@ class Primary:
             queue.roomy = next_ballot
         return write, accept
 
-    def send(self, accepts: list[Accept], writes: list[Write], asked: Sequence[int], topology: Topology) -> None:
+    def send(self, accepts: list[Accept], writes: list[PendingWrite], asked: Sequence[int], topology: Topology) -> None:
         """Asks these replicas to take the accepts of these writes."""
         for request, some in messages_of(accepts, writes):
             safely(AcceptRound(self, asked, topology, topology.majority, request, some).begin)
 
     # -- one by one --------------------------------------------------------------------------------------------------
 
-    def converse(
-        self, write: Write, topology: Topology, begun: Accept | None = None, just_promised: tuple[int, ...] = ()
+    def run_full_paxos(
+        self, write: PendingWrite, topology: Topology, begun: Accept | None = None, just_promised: tuple[int, ...] = ()
     ) -> None:
         """Run the full protocol for one write.
 
@@ -387,7 +399,7 @@ class Primary:
             self.context, key, steps, node_ids, batch.deadline_s, decided, undecided, topology, votes
         ).start()
 
-    def decided(self, write: Write, topology: Topology, end: Chosen | Refuted | Uncertain) -> None:
+    def decided(self, write: PendingWrite, topology: Topology, end: Chosen | Refuted | Uncertain) -> None:
         """What became of it."""
         batch, place = write
         key, change = batch.changes[place]
@@ -396,7 +408,7 @@ class Primary:
             self.end(write, Unknown(batch.needed, len(names), names, end.version or None, end.is_id_reused))
             return
         self._refuse_behind(key, end.record, names)
-        self.lines.settled(key, change, end.record, is_new=isinstance(end, Chosen))
+        self.intent_waiters.settled(key, change, end.record, is_new=isinstance(end, Chosen))
         request = retries.request_of(change)
         logged = request and retries.logged_outcome(end.record, request, names)
         if isinstance(end, Refuted) and not logged and not batch.is_folded and self._stands_in_line(write):
@@ -411,7 +423,7 @@ class Primary:
         else:
             self.end(write, logged or _outcome_of(change, end, names))
 
-    def _undecided(self, write: Write, proposer: Proposer) -> None:
+    def _undecided(self, write: PendingWrite, proposer: Proposer) -> None:
         """The deadline came first."""
         needed = write[0].needed
         if proposer.sent is None and not proposer.may_be_applied:
@@ -419,7 +431,7 @@ class Primary:
         else:
             self.end(write, Unknown(needed, proposer.accepted, (), proposer.sent))
 
-    def end(self, write: Write, outcome: Outcome | Computed) -> None:
+    def end(self, write: PendingWrite, outcome: Outcome | Computed) -> None:
         """It is decided, or surely not applied, or its time is up."""
         batch, place = write
         self.release(batch.changes[place][0])
@@ -436,7 +448,7 @@ class Primary:
             batch, place = write
             tell(write, cast(Put, batch.changes[place][1]).conflict(settled, names))
 
-    def _spread(self, write: Write, topology: Topology, record: Record, end: Chosen | Refuted) -> None:
+    def _spread(self, write: PendingWrite, topology: Topology, record: Record, end: Chosen | Refuted) -> None:
         """The change is applied; more replicas than a majority are to have it before the answer."""
         batch, place = write
         key, change = batch.changes[place]

@@ -13,7 +13,7 @@ from collections.abc import Callable, Collection, Container
 from functools import partial
 
 from kvstore.cluster.coordination.driver import ProtocolContext
-from kvstore.cluster.coordination.writing.batch import Write, by_itself, tell
+from kvstore.cluster.coordination.writing.batch import PendingWrite, by_itself, tell
 from kvstore.cluster.coordination.writing.forwarding import OfferToOthers
 from kvstore.cluster.coordination.writing.primary import Primary
 from kvstore.cluster.link.transport import ask
@@ -28,14 +28,14 @@ HOLD_S = 0.4
 """The longest that a write is held back: many rounds, and well within the second that a request may take."""
 MEET_S = 0.2
 """Of that, for a predecessor that can't be asked."""
-PASS_ON_S = 1.0
+REDIRECT_S = 1.0
 """For how long writes are passed on: until all nodes know who the primary is."""
-PASSES_MAX = 3
+REDIRECTS_MAX = 3
 """Then a write stays where it is: until the next heartbeat, two nodes may each take the other for the primary."""
 LOOK_S = 0.002
 
 
-class Succession:
+class PrimaryHandoff:
     """One node's."""
 
     def __init__(
@@ -56,7 +56,7 @@ class Succession:
         self._now_s = context.clock.monotonic_s
         self._holds: list[Container[int]] = []
         """The partitions of each reason to hold writes back."""
-        self._held: dict[bytes, Write] = {}
+        self._held: dict[bytes, PendingWrite] = {}
         self._pass_on_until_s = float("-inf")
         self._is_retiring = self._has_retired = False
 
@@ -124,7 +124,7 @@ class Succession:
         return (self._own_id,) if self._has_retired else ()
 
     def _pass_on(self) -> None:
-        self._pass_on_until_s = self._now_s() + PASS_ON_S
+        self._pass_on_until_s = self._now_s() + REDIRECT_S
         self._primary.may_begin = self._may_begin
 
     def _hold(self, partitions: Container[int]) -> None:
@@ -138,13 +138,13 @@ class Succession:
         for write in held.values():
             self._primary.resume(write)
 
-    def _may_begin(self, write: Write) -> bool:
+    def _may_begin(self, write: PendingWrite) -> bool:
         """Whether the write, whose turn it is, begins here and now; else it is held back, or passed on."""
         (batch, place) = write
         now_s = self._now_s()
         key, change = batch.changes[place]
         passes_on = self._has_retired or now_s < self._pass_on_until_s
-        may_travel = passes_on and batch.passes < PASSES_MAX and not isinstance(change, Compute)
+        may_travel = passes_on and batch.passes < REDIRECTS_MAX and not isinstance(change, Compute)
         if may_travel and self._primary_of(key) not in (None, self._own_id):
             onward = by_itself(write, partial(tell, write))
             onward.passes += 1

@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Generic, Protocol, TypeVar
 
 from kvstore.cluster.coordination.driver import HasDeadline, ProtocolContext
-from kvstore.cluster.coordination.writing.batch import Write
+from kvstore.cluster.coordination.writing.batch import PendingWrite
 from kvstore.cluster.membership.topology import Topology, Voters
 from kvstore.cluster.protocol.disk_full import change_needs_room
 from kvstore.cluster.protocol.messages import (
@@ -50,7 +50,7 @@ class Turn:
         self,
         context: ProtocolContext,
         topology: Callable[[], Topology],
-        begin: Callable[[list[Write], list[int], Topology], None],
+        begin: Callable[[list[PendingWrite], list[int], Topology], None],
         *,
         in_any_order: bool = False,
     ) -> None:
@@ -62,9 +62,9 @@ class Turn:
         self._context = context
         self._topology = topology
         self._begin = begin
-        self._writes: list[Write] = []
+        self._writes: list[PendingWrite] = []
 
-    def add(self, write: Write) -> None:
+    def add(self, write: PendingWrite) -> None:
         """One more of this turn."""
         if not self._writes:
             asyncio.get_running_loop().call_soon(self._end)
@@ -75,7 +75,7 @@ class Turn:
         self._writes = []
         topology = self._topology()
         writable = self._context.peer_health.writable
-        alike: dict[Voters, list[Write]] = {}
+        alike: dict[Voters, list[PendingWrite]] = {}
         if topology.is_changed:  # N may have fallen since they were asked for
             for batch, _ in writes:
                 batch.needed = min(batch.needed, topology.n)
@@ -96,10 +96,10 @@ class Turn:
                     safely(self._begin, some, asked, topology)
 
 
-def _merged(groups: dict[Voters, list[Write]]) -> dict[Voters, list[Write]]:
+def _merged(groups: dict[Voters, list[PendingWrite]]) -> dict[Voters, list[PendingWrite]]:
     """Merge the groups that have the same set of replicas. Each keeps the order of the first."""
     first_of: dict[object, Voters] = {}
-    merged: dict[Voters, list[Write]] = {}
+    merged: dict[Voters, list[PendingWrite]] = {}
     for voters, writes in groups.items():
         first = first_of.setdefault((frozenset(voters[0]), voters[1]), voters)
         merged.setdefault(first, []).extend(writes)
@@ -129,7 +129,7 @@ class Round(HasDeadline, Generic[OwnerType]):
         topology: Topology,
         quorum: int,
         request: AcceptMany | PrepareMany,
-        writes: list[Write],
+        writes: list[PendingWrite],
     ) -> None:
         """writes: whose they are, in the order of the request."""
         self.owner = owner
@@ -172,12 +172,12 @@ class Round(HasDeadline, Generic[OwnerType]):
 
     def begin(self) -> None:
         """Asks, as soon as the ballots may leave this node."""
-        self.context.sweeper.add(self)
+        self.context.deadlines.add(self)
         self.context.ballots.when_durable(self._ask)
 
     def _ask(self) -> None:
         if self._open:
-            request = self.context.under(self.epoch, self.request)
+            request = self.context.for_epoch(self.epoch, self.request)
             for node_id in reversed(self.asked):  # A primary comes last, so its commit does not delay the messages.
                 self.context.transport.send(node_id, request, self._answered)
 
@@ -231,7 +231,7 @@ class Round(HasDeadline, Generic[OwnerType]):
 
     def _end(self) -> None:
         """All are granted or left. A slow replica's answer is still waited for, and must hold on to nothing."""
-        self.context.sweeper.discard(self)
+        self.context.deadlines.discard(self)
         del self.request, self.writes
 
     def expire(self, now_s: float) -> None:
@@ -252,13 +252,13 @@ class Round(HasDeadline, Generic[OwnerType]):
             self._end()
 
 
-def votes_of(writes: Sequence[Write], topology: Topology) -> Votes:
+def votes_of(writes: Sequence[PendingWrite], topology: Topology) -> Votes:
     """What the replicas are counted with of writes that begin together."""
     batch, place = writes[0]
     return topology.votes_of(batch.changes[place][0])
 
 
-def messages_of(accepts: list[Accept], writes: list[Write]) -> Iterator[tuple[AcceptMany, list[Write]]]:
+def messages_of(accepts: list[Accept], writes: list[PendingWrite]) -> Iterator[tuple[AcceptMany, list[PendingWrite]]]:
     """The accepts of these writes: one message, or more where values are large."""
     first = size = 0
     for last, accept in enumerate(accepts, 1):

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from typing import Protocol, cast
 
 from kvstore.cluster.coordination.driver import ProtocolContext
-from kvstore.cluster.coordination.writing.batch import Batch, Write
+from kvstore.cluster.coordination.writing.batch import ChangeBatch, PendingWrite
 from kvstore.cluster.coordination.writing.contention import ContentionTracker
 from kvstore.cluster.coordination.writing.key_queue import KeyQueue
 from kvstore.cluster.coordination.writing.rounds import Round
@@ -38,27 +38,27 @@ class Proposing(Protocol):
 
     context: ProtocolContext
     prepared: PreparedBallots
-    company: ContentionTracker
+    contention: ContentionTracker
     queues: dict[bytes, KeyQueue | None]
 
     def release(self, key: bytes) -> None:
         """Start the next write that waits for this key."""
 
-    def send(self, accepts: list[Accept], writes: list[Write], asked: Sequence[int], topology: Topology) -> None:
+    def send(self, accepts: list[Accept], writes: list[PendingWrite], asked: Sequence[int], topology: Topology) -> None:
         """Start accept rounds for these writes."""
 
     def go_on_prepared(
-        self, write: Write, prepared: Prepared, node_ids: tuple[int, ...], topology: Topology
+        self, write: PendingWrite, prepared: Prepared, node_ids: tuple[int, ...], topology: Topology
     ) -> Accept | None:
         """Continue a write whose ballot has just been promised."""
 
-    def converse(self, write: Write, topology: Topology, begun: Accept | None = None) -> None:
+    def run_full_paxos(self, write: PendingWrite, topology: Topology, begun: Accept | None = None) -> None:
         """Run the full protocol for one write."""
 
-    def decided(self, write: Write, topology: Topology, end: Chosen) -> None:
+    def decided(self, write: PendingWrite, topology: Topology, end: Chosen) -> None:
         """Finish a write that a majority has accepted."""
 
-    def end(self, write: Write, outcome: Outcome) -> None:
+    def end(self, write: PendingWrite, outcome: Outcome) -> None:
         """Finish a write with this outcome."""
 
 
@@ -72,7 +72,7 @@ class AcceptRound(Round[Proposing]):
         primary = self.owner
         accepts = self.request.accepts
         names = self.topology.names(node_ids)
-        written: dict[Batch, list[tuple[int, Written]]] = {}
+        written: dict[ChangeBatch, list[tuple[int, Written]]] = {}
         copies = self.count(node_ids)
         for at in places:
             accept = accepts[at]
@@ -91,8 +91,8 @@ class AcceptRound(Round[Proposing]):
 
     def left(self, place: int) -> None:
         """Run the full protocol for an accept that did not reach a majority."""
-        self.owner.company.note_other_proposer()
-        self.owner.converse(self.writes[place], self.topology, self.request.accepts[place])
+        self.owner.contention.note_other_proposer()
+        self.owner.run_full_paxos(self.writes[place], self.topology, self.request.accepts[place])
 
     def overdue(self, place: int) -> None:
         """Report an unknown outcome, because the accept was sent and its time has run out."""
@@ -119,7 +119,7 @@ class PrepareRound(Round[Proposing]):
 
     def left(self, place: int) -> None:
         """Run the full protocol for a key that a majority did not promise."""
-        self.owner.converse(self.writes[place], self.topology)
+        self.owner.run_full_paxos(self.writes[place], self.topology)
 
     def overdue(self, place: int) -> None:
         """Report that the write was not applied, because no accept was sent."""
@@ -154,7 +154,7 @@ class ComparingPrepareRound(PrepareRound):
         primary = self.owner
         replies = [self._summaries[node_id] for node_id in node_ids]
         accepts: list[Accept] = []
-        writes: list[Write] = []
+        writes: list[PendingWrite] = []
         for at in places:
             prepare = self.request.prepares[at]
             write = self.writes[at]

@@ -19,8 +19,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 from kvstore.cluster.coordination.driver import HasDeadline, ProtocolContext, ProtocolDriver
-from kvstore.cluster.coordination.hints import Hints, KeepAside
-from kvstore.cluster.coordination.writing.batch import Batch, Write, tell
+from kvstore.cluster.coordination.hints import HintedHandoff, StoreDisplaced
+from kvstore.cluster.coordination.writing.batch import ChangeBatch, PendingWrite, tell
 from kvstore.cluster.coordination.writing.contention import Announcements
 from kvstore.cluster.coordination.writing.rounds import Round, Turn, messages_of, votes_of
 from kvstore.cluster.membership.topology import Topology
@@ -54,8 +54,8 @@ class WeakWriter:
         topology: Callable[[], Topology],
         own_id: int,
         *,
-        hints: Hints,
-        keep_aside: KeepAside,
+        hints: HintedHandoff,
+        keep_aside: StoreDisplaced,
         clock_offset_max_s: float,
     ) -> None:
         self.context = context
@@ -65,7 +65,7 @@ class WeakWriter:
         self.hints = hints
         self.keep_aside = keep_aside
         self._clock_offset_max_s = clock_offset_max_s
-        self.under_way: dict[int, bytes] = {}
+        self.in_flight: dict[int, bytes] = {}
         """Of the writes that nobody but this node may know of: the key, by origin."""
         self._announcements = Announcements(context, topology().partitions)
         self._turn = Turn(context, topology, self._begin)
@@ -76,7 +76,7 @@ class WeakWriter:
         topology = self._topology()
         return not (topology.is_changed and topology.is_passing(self.own_id))
 
-    def submit(self, batch: Batch, places: Iterable[int], level: Level) -> None:
+    def submit(self, batch: ChangeBatch, places: Iterable[int], level: Level) -> None:
         """Writes what stands at these places; each has its outcome exactly once, by the deadline."""
         if level is Level.EVENTUAL and batch.needed == 1 and self.may_keep_alone:
             now_s = self.context.clock.monotonic_s()
@@ -84,8 +84,8 @@ class WeakWriter:
         for place in places:
             self._turn.add((batch, place))
 
-    def _begin(self, writes: list[Write], alive: list[int], topology: Topology) -> None:
-        together: dict[int, tuple[list[Accept], list[Write]]] = {}
+    def _begin(self, writes: list[PendingWrite], alive: list[int], topology: Topology) -> None:
+        together: dict[int, tuple[list[Accept], list[PendingWrite]]] = {}
         """By how many replicas they need."""
         there = votes_of(writes, topology)(alive)
         for write in writes:
@@ -110,7 +110,7 @@ class WeakWriter:
             for request, some in messages_of(accepts, accepted):
                 safely(_WeakRound(self, alive, topology, needed, request, some).begin)
 
-    def _is_announced(self, write: Write, record: Record, topology: Topology) -> bool:
+    def _is_announced(self, write: PendingWrite, record: Record, topology: Topology) -> bool:
         """Whether the key's primary knows that there are weak writes; else it is told by this one, which then goes on
         by itself."""
         key = write[0].changes[write[1]][0]
@@ -122,22 +122,22 @@ class WeakWriter:
         self._announcements.make(partition, primary, Accept(key, record, NONE, yielding=True), go_on)
         return False
 
-    def record_of(self, write: Write, above: int) -> Record:
+    def record_of(self, write: PendingWrite, above: int) -> Record:
         """What is written, under a new ballot above that one."""
         key, put = write[0].changes[write[1]]
         assert type(put) is Put, "nothing else is written weakly"
         ballot = self.context.ballots.tick(above)
-        self.under_way[ballot] = key
+        self.in_flight[ballot] = key
         return Record(ballot, ballot, True, put.value, put.content_type, put.expires_at_ms)
 
     def horizon(self, ballot: int) -> int:
         """Above it lies no origin that a clock which is right gave out by now."""
         return self.context.ballots.horizon(ballot, self._clock_offset_max_s)
 
-    def oldest(self, partition: int) -> int | None:
+    def oldest_version(self, partition: int) -> int | None:
         """The lowest origin of the writes of this partition that are under way; None when there is none."""
         partitions = self._topology().partitions
-        versions = (version for version, key in self.under_way.items() if partition_of(key, partitions) == partition)
+        versions = (version for version, key in self.in_flight.items() if partition_of(key, partitions) == partition)
         return min(versions, default=None)
 
 
@@ -151,14 +151,14 @@ class _WeakRound(Round[WeakWriter]):
         """As many as were asked for have them on disk. Who is merely slow was sent them; who is gone needs a hint."""
         is_anybody_gone = self.lost or not all(map(self.context.peer_health.is_writable, self.asked))
         names = self.topology.names(node_ids)
-        told: dict[Batch, list[tuple[int, Written]]] = {}
+        told: dict[ChangeBatch, list[tuple[int, Written]]] = {}
         for at in places:
             if is_anybody_gone:
                 self._conversation(at, node_ids).taken()
                 continue
             version = self.request.accepts[at].record.version
             (batch, place) = self.writes[at]
-            del self.owner.under_way[version]
+            del self.owner.in_flight[version]
             told.setdefault(batch, []).append((place, Written(version, len(node_ids), names)))
         for batch, outcomes in told.items():
             safely(batch.on_outcomes, outcomes)
@@ -182,7 +182,7 @@ class _WeakRound(Round[WeakWriter]):
 class _WeakWriting(HasDeadline):
     """One of them. In the sweeper only while it waits for this node's own disk."""
 
-    def __init__(self, writer: WeakWriter, write: Write, record: Record, topology: Topology) -> None:
+    def __init__(self, writer: WeakWriter, write: PendingWrite, record: Record, topology: Topology) -> None:
         self._writer = writer
         self._of = write
         self._topology = topology
@@ -269,7 +269,7 @@ class _WeakWriting(HasDeadline):
 
     def _hinted(self) -> None:
         if not self._is_over:
-            self._writer.context.sweeper.discard(self)
+            self._writer.context.deadlines.discard(self)
             self._acknowledge(hinted=True)
 
     def _acknowledge(self, hinted: bool = False) -> None:
@@ -284,7 +284,7 @@ class _WeakWriting(HasDeadline):
         write = self._write
         if write.met_wrong_clock:
             self._is_hintable = False  # what stands in its way may win over it in the end, and it was never read
-        if write.must_be_kept and writer.hints.has_room(self._key, self._record):
+        if write.must_be_kept and writer.hints.has_capacity(self._key, self._record):
             self._is_kept = True
             self._wait(then=self._admit)
             writer.keep_aside(self._key, self._record, self._kept_aside)
@@ -299,7 +299,7 @@ class _WeakWriting(HasDeadline):
         if self._is_hintable:
             self._kept()
         elif not self._is_over:
-            self._writer.context.sweeper.discard(self)
+            self._writer.context.deadlines.discard(self)
             self._admit()
 
     def _keep_sole(self) -> None:
@@ -320,13 +320,13 @@ class _WeakWriting(HasDeadline):
         is_there_room = self._writer.hints.add(self._key, self._record, node_ids, True, self._kept)
         self._release()
         if not is_there_room:
-            self._writer.context.sweeper.discard(self)
+            self._writer.context.deadlines.discard(self)
             self._admit(FULL)
 
     def _kept(self) -> None:
         """It is on this node's disk, and will be brought to the others from there."""
         if not self._is_over:
-            self._writer.context.sweeper.discard(self)
+            self._writer.context.deadlines.discard(self)
             if self._writer.may_keep_alone:
                 self._tell(Written(self._record.version, 1, self._topology.names([self._writer.own_id]), hinted=True))
             else:
@@ -357,7 +357,7 @@ class _WeakWriting(HasDeadline):
     def _wait(self, then: Callable[[], None]) -> None:
         """A stalled disk must not hold up the answer beyond the deadline: `then` gives it."""
         self._then = then
-        self._writer.context.sweeper.add(self)
+        self._writer.context.deadlines.add(self)
 
     def expire(self, now_s: float) -> None:
         """The disk did not get done in time."""
@@ -366,4 +366,4 @@ class _WeakWriting(HasDeadline):
 
     def _release(self) -> None:
         """From here on somebody else knows of it: a replica, the hints, what is kept aside, or nobody."""
-        self._writer.under_way.pop(self._record.version, None)
+        self._writer.in_flight.pop(self._record.version, None)

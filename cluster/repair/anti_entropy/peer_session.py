@@ -56,10 +56,12 @@ class Asking:
 
     async def here(self, request: Read | Accept) -> PeerResult:
         """Asks this node's own replica, as anybody would."""
-        return await ask(self._context.transport, self._own_id, self._context.under(self._epoch, request), ANSWER_S)
+        return await ask(self._context.transport, self._own_id, self._context.for_epoch(self._epoch, request), ANSWER_S)
 
     async def _ask(self, request: Request) -> PeerResult:
-        answer = await ask(self._context.transport, self.node_id, self._context.under(self._epoch, request), ANSWER_S)
+        answer = await ask(
+            self._context.transport, self.node_id, self._context.for_epoch(self._epoch, request), ANSWER_S
+        )
         self._losses = self._losses + 1 if isinstance(answer, NoReply) else 0
         return answer
 

@@ -80,7 +80,7 @@ class Mending:
 
     async def _give_way(self) -> None:
         """Clients go first."""
-        if len(self._parts.context.sweeper) >= BUSY:
+        if len(self._parts.context.deadlines) >= BUSY:
             await asyncio.sleep(BUSY_PAUSE_S)
 
     async def _clear(self, asking: Asking, stuck: dict[bytes, Record]) -> set[bytes]:

@@ -15,8 +15,8 @@ from typing import Any, Literal, Protocol, TypeVar
 import msgspec
 
 from kvstore.api.stats_report import Report
-from kvstore.cluster.coordination.reading.replica_inspector import Copies
-from kvstore.cluster.coordination.reading.sizes import Entries
+from kvstore.cluster.coordination.reading.replica_inspector import ReplicaInspector
+from kvstore.cluster.coordination.reading.sizes import SizeEntries
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.locks.register import Register
 from kvstore.cluster.model.requests import ListOutcome, ListRequest, ReadRequest, WriteOutcomes, WriteRequest
@@ -78,7 +78,7 @@ class Backend(Protocol):
         """The same."""
 
     @property
-    def copies(self) -> Copies:
+    def copies(self) -> ReplicaInspector:
         """Asks each replica what it holds."""
 
     def register(self, key: bytes) -> Register:
@@ -103,9 +103,9 @@ class Backend(Protocol):
         """Edits of one key or of several."""
 
     def known_size(self, key: bytes) -> int | None:
-        """See ValueSizes.known."""
+        """See ValueSizes.cached_size."""
 
-    async def look_up_sizes(self, keys: Collection[bytes], timeout_s: float, *, quorum: bool) -> Entries:
+    async def look_up_sizes(self, keys: Collection[bytes], timeout_s: float, *, quorum: bool) -> SizeEntries:
         """See ValueSizes.look_up."""
 
     def write_above(self, version: int) -> None:

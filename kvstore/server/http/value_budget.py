@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, cast
 
 from kvstore.api import limits
 from kvstore.api.size_limits import bytes_sent, check_transaction
-from kvstore.cluster.coordination.reading.sizes import Entries
+from kvstore.cluster.coordination.reading.sizes import SizeEntries
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.operations import Edit, Failed, Get
 from kvstore.cluster.model.requests import Found, ReadRequest
@@ -164,7 +164,7 @@ class ValueBudget:
                 sizes[key] = 0 if found.record is None else len(found.record.value or b"")
         return sizes
 
-    async def _look_up(self, visit: RequestContext, keys: Collection[bytes], *, quorum: bool) -> Entries:
+    async def _look_up(self, visit: RequestContext, keys: Collection[bytes], *, quorum: bool) -> SizeEntries:
         return await self._backend.look_up_sizes(keys, LOOKUP_SHARE * visit.choice.timeout_s, quorum=quorum)
 
 

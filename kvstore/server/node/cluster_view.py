@@ -67,8 +67,8 @@ class NodeView:
         cluster = self._cluster
         now_ms = cluster.ballots.now_ms()
         if abs(now_ms - self._offer_checked_ms) > OFFER_CHECK_MS:
-            protocols = [cluster.roster.protocols.get(node_id, 0) for node_id in self.topology.by_node_id]
-            is_clock_right = not cluster.fitness.bars & HealthFlag.BAD_CLOCK
+            protocols = [cluster.peer_health.protocols.get(node_id, 0) for node_id in self.topology.by_node_id]
+            is_clock_right = not cluster.health.bars & HealthFlag.BAD_CLOCK
             self._offers_ids = is_clock_right and min(protocols, default=0) >= REQUEST_LOG_PROTOCOL
             self._offer_checked_ms = now_ms if self._offers_ids else 0
         return now_ms if self._offers_ids else None
@@ -92,7 +92,7 @@ class NodeView:
             state=self._state(node_id),
             incarnation=identity.folder if identity is not None else None,
             unfit=self._unfit(node_id),
-            protocol=self._cluster.roster.protocols.get(node_id),
+            protocol=self._cluster.peer_health.protocols.get(node_id),
         )
 
     def _state(self, node_id: int) -> MemberState:
@@ -106,15 +106,15 @@ class NodeView:
         cluster = self._cluster
         if node_id == self.node_id:
             return tuple(self._against_this_node())
-        seen = cluster.wall_watch.why_refuse(node_id)
-        said = cluster.roster.bars.get(node_id, HealthFlag(0)) & ~(HealthFlag.BAD_CLOCK if seen else HealthFlag(0))
+        seen = cluster.clock_monitor.why_refuse(node_id)
+        said = cluster.peer_health.bars.get(node_id, HealthFlag(0)) & ~(HealthFlag.BAD_CLOCK if seen else HealthFlag(0))
         return (*(() if seen is None else (seen,)), *(WORDS[bar] for bar in said))
 
     def _against_this_node(self) -> list[str]:
         """What stands against its taking part; where anything does, also why others refuse it."""
         if (outside := self._why_outside()) is not None:
             return [outside]
-        reasons = list(self._cluster.fitness.reasons)
+        reasons = list(self._cluster.health.reasons)
         if reasons:
             refusals = self._transport.refusals()
             reasons += [f"refused by {', '.join(names)}: {reason}" for reason, names in refusals.items()]
@@ -124,7 +124,7 @@ class NodeView:
         """See ClusterView."""
         topology = self._membership.topology
         node_ids = topology.replica_ids[partition]
-        node_id = self._cluster.roster.primary_of(node_ids)
+        node_id = self._cluster.peer_health.primary_of(node_ids)
         return topology.by_node_id[node_ids[0] if node_id is None else node_id].name
 
     @property
@@ -138,15 +138,15 @@ class NodeView:
             "unfit": self._against_this_node(),
             "hints": len(cluster.hints),
             "hints_bytes": cluster.hints.size_bytes,
-            "hints_sole": cluster.hints.soles,
-            "kept_aside": len(cluster.merge_back),
+            "hints_sole": cluster.hints.only_copy_count,
+            "kept_aside": len(cluster.displaced_writes),
             "partitions_in_sync": standing.in_sync,
             "partitions_differing": standing.differing,
             "partitions_unchecked": standing.unchecked,
             "anti_entropy_age_s": None if last_s is None else round(self._clock.monotonic_s() - last_s, 1),
             "quarantined": len(cluster.replica.states.damaged),
-            "recovering_partitions": len(cluster.fitness.recovering),
-            "purge_held_back_by": sorted(set(cluster.floors.held_back_by.values())),
+            "recovering_partitions": len(cluster.health.recovering),
+            "purge_held_back_by": sorted(set(cluster.tombstone_gc.held_back_by.values())),
         }
 
     def unready(self) -> Sequence[str]:

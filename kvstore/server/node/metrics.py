@@ -41,28 +41,32 @@ class Measures:
         gauge = metrics.gauge
         cluster = self._cluster
         states = self._cluster.replica.states
-        wall_watch = self._cluster.wall_watch
-        disk = cluster.disk_watch
+        wall_watch = self._cluster.clock_monitor
+        disk = cluster.disk_monitor
         hints = cluster.hints
-        merge_back = cluster.merge_back
+        merge_back = cluster.displaced_writes
         standing = cluster.anti_entropy.ledger.standing
-        held_back = cluster.floors.held_back_by
+        held_back = cluster.tombstone_gc.held_back_by
         gauge("kvstore_epoch", "Number of the topology", lambda: self._topology().epoch)
         gauge("kvstore_partitions_moving", "Of a change of members", lambda: len(self._topology().moving))
         gauge("kvstore_commits_backlog_rows", "Rows not yet durable", lambda: self._commits.backlog)
-        gauge("kvstore_backup_last_timestamp_seconds", "0: none since the start", lambda: cluster.cuts.saved_ms / 1000)
+        gauge(
+            "kvstore_backup_last_timestamp_seconds",
+            "0: none since the start",
+            lambda: cluster.preimages.saved_ms / 1000,
+        )
         gauge("kvstore_cached_keys", "Keys in memory", lambda: len(states.cache))
         gauge("kvstore_cached_bytes", "Estimated memory of them", lambda: states.cache.size_bytes)
-        gauge("kvstore_conversations", "Rounds under way", lambda: len(cluster.context.sweeper))
+        gauge("kvstore_conversations", "Rounds under way", lambda: len(cluster.context.deadlines))
         gauge("kvstore_quarantined_records", "Damaged, and not whole again yet", lambda: len(states.damaged))
-        gauge("kvstore_recovering_partitions", "Yet to be learned anew", lambda: len(cluster.fitness.recovering))
+        gauge("kvstore_recovering_partitions", "Yet to be learned anew", lambda: len(cluster.health.recovering))
         gauge("kvstore_clock_refused", "1 while this node's wall clock is off", lambda: int(wall_watch.is_barred))
         gauge("kvstore_disk_free_bytes", "Room on the disk", lambda: disk.free_bytes)
         gauge("kvstore_log_bytes", "What the write-ahead log holds", self._engine.log_bytes)
         gauge("kvstore_disk_full", "1 while this node is read-only", lambda: int(disk.is_read_only))
         gauge("kvstore_hints", "Weak writes kept for replicas that are away", lambda: len(hints))
         gauge("kvstore_hints_bytes", "What they count for at hints_bytes_max", lambda: hints.size_bytes)
-        gauge("kvstore_hints_sole", "Those that may be their write's only copy", lambda: hints.soles)
+        gauge("kvstore_hints_sole", "Those that may be their write's only copy", lambda: hints.only_copy_count)
         gauge("kvstore_hints_oldest_seconds", "Age of the oldest", lambda: hints.oldest_age_s(self._clock.wall_ms()))
         gauge("kvstore_kept_aside_records", "Weak writes to merge back", lambda: len(merge_back))
         gauge("kvstore_kept_aside_bytes", "What they count for at hints_bytes_max", lambda: merge_back.size_bytes)
@@ -85,7 +89,7 @@ class Measures:
         counter("kvstore_commits", "Transactions of this folder", lambda: self._engine.commit_sequence)
         counter("kvstore_handed_over", "Changes of which a peer is primary", lambda: cluster.coordinator.forwarded)
         counter("kvstore_transactions_resolved", "Ended for their coordinator", lambda: cluster.transactions.resolved)
-        counter("kvstore_scrubbed_rows", "Rows looked at", lambda: cluster.recollection.scrubbing.rows)
+        counter("kvstore_scrubbed_rows", "Rows looked at", lambda: cluster.state_loss.scrubbing.rows)
         counter("kvstore_hints_delivered", "Hints that a replica was done with", lambda: hints.delivered)
         counter("kvstore_hints_dropped", "Hints dropped unsent for want of room", lambda: hints.dropped)
         counter("kvstore_anti_entropy_keys_differed", "Keys found differing", lambda: totals.keys_differed)
@@ -94,29 +98,32 @@ class Measures:
         counter("kvstore_anti_entropy_keys_cleared", "Promises out of the way", lambda: totals.keys_cleared)
         counter("kvstore_anti_entropy_bytes", "Sums and digests, both ways", lambda: totals.comparing_bytes)
         counter("kvstore_anti_entropy_record_bytes", "Records, both ways", lambda: totals.record_bytes)
-        counter("kvstore_tombstones_purged", "Rows that went for good", lambda: cluster.floor_member.purged)
+        counter("kvstore_tombstones_purged", "Rows that went for good", lambda: cluster.gc_participant.purged)
         counter("kvstore_changes_refused", "Changes refused as primary", self._refused, ("reason",))
 
     def _refused(self) -> Labelled:
         cluster = self._cluster
-        return {("key",): cluster.primary.refused, ("deadline",): cluster.forwards.admission.refused}
+        return {("key",): cluster.primary.rejected, ("deadline",): cluster.forward_handler.admission.refused}
 
     def _round_age_s(self) -> float:
         last_s = self._cluster.anti_entropy.ledger.last_round_s
         return float("nan") if last_s is None else self._clock.monotonic_s() - last_s
 
     def _floor_ages(self) -> Labelled:
-        ages = {partition: self._cluster.floors.age_s(partition) for partition in range(self._topology().partitions)}
+        ages = {
+            partition: self._cluster.tombstone_gc.age_s(partition) for partition in range(self._topology().partitions)
+        }
         return {(str(partition),): age_s for partition, age_s in ages.items() if age_s is not None}
 
     def _hints_waiting(self) -> Labelled:
         name_of = self._topology().name_of
-        return {(name_of(node_id),): count for node_id, count in self._cluster.hints.per_target().items()}
+        return {(name_of(node_id),): count for node_id, count in self._cluster.hints.counts_by_target().items()}
 
     def _offsets(self) -> Labelled:
         by_node_id = self._topology().by_node_id
         return {
-            (by_node_id[node_id].name,): offset_s for node_id, offset_s in self._cluster.wall_watch.offsets_s().items()
+            (by_node_id[node_id].name,): offset_s
+            for node_id, offset_s in self._cluster.clock_monitor.offsets_s().items()
         }
 
 

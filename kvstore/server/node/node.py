@@ -20,8 +20,8 @@ from typing import Any
 import structlog
 
 from kvstore.api.stats_report import Report
-from kvstore.cluster.coordination.reading.replica_inspector import Copies
-from kvstore.cluster.coordination.reading.sizes import Entries
+from kvstore.cluster.coordination.reading.replica_inspector import ReplicaInspector
+from kvstore.cluster.coordination.reading.sizes import SizeEntries
 from kvstore.cluster.link.connections import FOUNDER_RETRY_S_MAX
 from kvstore.cluster.link.frames import Home
 from kvstore.cluster.link.span_recorder import Recorder
@@ -131,8 +131,8 @@ class Node:
             admit=self._membership.admit,
             on_request=self._on_request,
             why_refuse=self._why_refuse,
-            mark=lambda: self._cluster.recollection.mark(),  # noqa: PLW0108 - it is made with the transport
-            on_replies=lambda *told: self._cluster.recollection.peers.told(*told),  # noqa: PLW0108
+            mark=lambda: self._cluster.state_loss.mark(),  # noqa: PLW0108 - it is made with the transport
+            on_replies=lambda *told: self._cluster.state_loss.peers.told(*told),  # noqa: PLW0108
             learn=self._learn,
             on_knock=self._on_knock,
             recorder=self._recorder,
@@ -147,8 +147,8 @@ class Node:
             clock=self._clock,
             random=self._random,
             tasks=self._tasks,
-            place=place,
-            folder=str(config.data),
+            directory_identity=place,
+            data_directory=str(config.data),
             cache_bytes_max=config.cache_bytes_max,
             clock_offset_max_s=config.clock_offset_max_s,
             disk_reserve_bytes=config.disk_reserve_bytes,
@@ -157,10 +157,10 @@ class Node:
             anti_entropy_interval_s=config.anti_entropy_interval_s,
             purge_after_s=config.purge_after_s,
             move_bytes_per_s=config.move_bytes_per_s,
-            enter=self._enter,
+            switch_topology=self._enter,
             recorder=self._recorder,
         )
-        self._transport.on_new_process = self._cluster.roster.note_restart
+        self._transport.on_new_process = self._cluster.peer_health.note_restart
         self.admin = self._cluster.admin
         self._commits.start()
         await self._cluster.load()
@@ -175,7 +175,7 @@ class Node:
             await until(lambda: standing.topology().is_changed, 3 * FOUNDER_RETRY_S_MAX)
         if not standing.is_joining:
             await self._cluster.start()
-            self._tasks.spawn(self._cluster.restoring.follow_mark(), "follow the restore mark")
+            self._tasks.spawn(self._cluster.restorer.follow_mark(), "follow the restore mark")
         self._view.has_started()
         if standing.is_member and not standing.is_founding:
             await until(lambda: not self._view.unready(), SHUT_S, SHUT_STEP_S)
@@ -188,7 +188,7 @@ class Node:
         topology = self.standing.topology
         vitals = Vitals(cluster, self._commits, self.metrics, topology)
         self._commits.timed = vitals.commit_timer
-        cluster.measure_by(vitals.heard, vitals.figures)
+        cluster.attach_stats(vitals.heard, vitals.figures)
         self._tasks.spawn(vitals.run(), "take the pulse")
         Measures(cluster, self._engine, self._commits, topology, self._clock).register(self.metrics)
         register_health(self.metrics, self._view, vitals)
@@ -240,7 +240,7 @@ class Node:
 
     def _learn(self, topology: Topology) -> None:
         if self.standing.keeps_node_id_in(topology):
-            self._cluster.learn(topology)
+            self._cluster.adopt_topology(topology)
 
     def _enter(self, topology: Topology) -> None:
         self._transport.meet(topology)
@@ -269,7 +269,7 @@ class Node:
 
     def _why_refuse(self, name: str) -> str | None:
         member = self._membership.topology.by_name.get(name)
-        return None if member is None else self._cluster.why_refuse(member.node_id)
+        return None if member is None else self._cluster.rejection_reason(member.node_id)
 
     # -- Backend -----------------------------------------------------------------------------------------------
 
@@ -284,7 +284,7 @@ class Node:
     @property
     def restoring(self) -> Restoring:
         """See Backend."""
-        return self._as_member().restoring
+        return self._as_member().restorer
 
     def _as_member(self) -> ClusterNode:
         if not self.standing.is_serving:
@@ -333,9 +333,9 @@ class Node:
 
     def known_size(self, key: bytes) -> int | None:
         """See Backend."""
-        return self._cluster.sizes.known(key) if self.standing.is_serving else 0
+        return self._cluster.sizes.cached_size(key) if self.standing.is_serving else 0
 
-    async def look_up_sizes(self, keys: Collection[bytes], timeout_s: float, *, quorum: bool) -> Entries:
+    async def look_up_sizes(self, keys: Collection[bytes], timeout_s: float, *, quorum: bool) -> SizeEntries:
         """See Backend."""
         return await self._cluster.sizes.look_up(keys, timeout_s, quorum=quorum) if self.standing.is_serving else {}
 
@@ -358,9 +358,9 @@ class Node:
         return await self._cluster.watches.begin(prefix, after, watcher, timeout_s)
 
     @property
-    def copies(self) -> Copies:
+    def copies(self) -> ReplicaInspector:
         """See Backend."""
-        return Copies(self._cluster.context, lambda: self._membership.topology)
+        return ReplicaInspector(self._cluster.context, lambda: self._membership.topology)
 
     async def versions(self, key: bytes, timeout_s: float) -> Mapping[str, int | Unreachable | None]:
         """See Backend."""

@@ -113,13 +113,13 @@ class Vitals:
             loop_lag=self._lags.times(),
             stalled=round(min(1.0, sum(self._stalls.within(NOW_S)) / NOW_S), 2),
             cpu=round((last.cpu_s - first.cpu_s) / window_s, 2),
-            disk_free_bytes=self._cluster.disk_watch.free_bytes,
-            unfit=list(self._cluster.fitness.reasons),
+            disk_free_bytes=self._cluster.disk_monitor.free_bytes,
+            unfit=list(self._cluster.health.reasons),
         )
 
     async def _probe_disk(self) -> None:
         """An idle node knows nothing of its disk until it writes. One that is unfit is left alone."""
-        if self._cluster.fitness.bars:
+        if self._cluster.health.bars:
             return
         with suppress(TimeoutError, StorageError):
             async with asyncio.timeout(PROBING_S):

@@ -9,7 +9,7 @@ import pytest
 
 from kvstore.cluster.coordination.driver import ProtocolContext
 from kvstore.cluster.coordination.writing.batch import batch_of_one
-from kvstore.cluster.coordination.writing.forwarding import Forwarding
+from kvstore.cluster.coordination.writing.forwarding import ForwardedWrites
 from kvstore.cluster.membership.health import NodeHealth, PeerHealth
 from kvstore.cluster.model.changes import Put
 from kvstore.cluster.protocol.retries import votes_of_log_keepers
@@ -42,7 +42,7 @@ async def test_a_request_id_is_forwarded_only_to_a_process_that_has_reported_sup
     ballots = BallotClock(clock, 0, 0, lambda _, done: done())
     context = ProtocolContext(transport, ballots, clock, Random(0), roster_after_restart(reported))
     batch = batch_of_one(b"k", Put(b"v", "", request=request_id), 2, clock.monotonic_s() + 60, lambda _: None)
-    Forwarding(context, batch, (0,), lambda batch, places, node_ids: passed_over.extend(node_ids)).send(PEER, ())
+    ForwardedWrites(context, batch, (0,), lambda batch, places, node_ids: passed_over.extend(node_ids)).send(PEER, ())
     is_safe = request_id is None or reported == REQUEST_LOG_PROTOCOL
     assert (sent_to, passed_over) == (([PEER], []) if is_safe else ([], [PEER]))
 

@@ -259,7 +259,7 @@ async def test_a_replica_that_left_a_write_out_is_not_counted() -> None:
     """It is full, and nobody has heard of it yet; with the third silent there is no majority."""
     cluster, keys = await prepared(3)
     cluster.network.treat(Fate.SILENT, target=2)
-    cluster.nodes[1].fitness.bar(HealthFlag.READ_ONLY, "its disk is full")
+    cluster.nodes[1].health.bar(HealthFlag.READ_ONLY, "its disk is full")
     outcomes = await put_all(cluster, keys, b"after", timeout_s=1)
     assert all(isinstance(outcome, Unknown) and outcome.needed == 2 for outcome in outcomes)
     assert all(cluster.values_on_disk(key) == [b"after", b"before", b"before"] for key in keys)
@@ -359,7 +359,7 @@ async def test_a_round_ends_with_its_last_write() -> None:
     """Nothing is watched any longer, and a replica that never answers holds on to no values."""
     cluster, keys = await prepared(5)
     cluster.network.treat(Fate.SILENT, target=2)
-    sweeper = cluster.nodes[0].context.sweeper
+    sweeper = cluster.nodes[0].context.deadlines
     under_way = []
     add = sweeper.add
     sweeper.add = lambda item: (under_way.append(item), add(item))  # type: ignore[method-assign,assign,func-returns-value]
@@ -433,7 +433,7 @@ async def test_a_write_whose_next_step_fails_does_not_hold_up_the_others(monkeyp
     def fail(*_: object) -> None:
         raise RuntimeError("this one fails")
 
-    monkeypatch.setattr(Primary, "converse", fail)
+    monkeypatch.setattr(Primary, "run_full_paxos", fail)
     primary = cluster.nodes[0].primary
     deadline_s = asyncio.get_running_loop().time() + 1
     primary.submit(batch_of_one(keys[0], Put(b"after", ""), 2, deadline_s, lambda outcome: None))

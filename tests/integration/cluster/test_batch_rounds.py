@@ -7,7 +7,7 @@ from random import Random
 
 import pytest
 
-from kvstore.cluster.coordination.writing.batch import Batch
+from kvstore.cluster.coordination.writing.batch import ChangeBatch
 from kvstore.cluster.coordination.writing.rounds import ROUND_BYTES_MAX
 from kvstore.cluster.coordination.writing.strong_rounds import AcceptRound
 from kvstore.cluster.link.connections import OnAnswer
@@ -158,7 +158,7 @@ async def test_a_round_is_cut_where_its_values_are_large() -> None:
     puts = [(key, Put(value, "")) for key in keys]
     told = Told()
     node = cluster.nodes[0]
-    node.primary.submit(Batch(puts, 2, node.clock.monotonic_s() + 5.0, told), range(COUNT))
+    node.primary.submit(ChangeBatch(puts, 2, node.clock.monotonic_s() + 5.0, told), range(COUNT))
     await asyncio.sleep(1.0)
     assert all(isinstance(told[place], Written) for place in range(COUNT))
     rounds_sent = [request for target, request in said if target == 1 and isinstance(request, AcceptMany)]
@@ -270,7 +270,7 @@ async def test_batches_in_trouble(seed: int) -> None:
                 assert (requests[place].key, requests[place].value) not in written
     for node in nodes:
         assert node.primary.queues == {}
-        assert node.forwards.admission.in_flight == 0
+        assert node.forward_handler.admission.in_flight == 0
         await on_disk(node)
 
 

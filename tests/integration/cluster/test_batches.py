@@ -12,7 +12,7 @@ import pytest
 
 from kvstore.cluster.admission.controller import FEW, WINDOW_S
 from kvstore.cluster.coordination import coordinator
-from kvstore.cluster.coordination.writing.primary_handoff import PASS_ON_S
+from kvstore.cluster.coordination.writing.primary_handoff import REDIRECT_S
 from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.model.changes import Put
 from kvstore.cluster.model.consistency import Level
@@ -129,7 +129,7 @@ async def test_each_has_its_own_outcome() -> None:
 async def test_a_large_value_is_handed_over_by_itself() -> None:
     cluster = await form_cluster()
     said = watch(cluster)
-    value = bytes(coordinator.TOGETHER_BYTES_MAX + 1)
+    value = bytes(coordinator.BATCHED_VALUE_BYTES_MAX + 1)
     assert all(isinstance(outcome, Written) for outcome in await put(cluster, 0, KEYS, value))
     assert not handed_over(said)
     assert len([asked for _, asked in said if isinstance(asked, Forward)]) == cluster.nodes[0].coordinator.forwarded
@@ -138,7 +138,7 @@ async def test_a_large_value_is_handed_over_by_itself() -> None:
 async def test_what_was_not_sent_goes_on_to_others() -> None:
     """The connection to a primary is down and nobody has noticed: its keys are written all the same."""
     cluster = await form_cluster()
-    await asyncio.sleep(PASS_ON_S)  # nodes that have just met pass writes on to their primaries
+    await asyncio.sleep(REDIRECT_S)  # nodes that have just met pass writes on to their primaries
     cluster.network.treat(Fate.UNSENT, ForwardMany, source=0, target=1)
     cluster.network.treat(Fate.UNSENT, Forward, source=0, target=1)
     said = watch(cluster)
@@ -150,7 +150,7 @@ async def test_what_was_not_sent_goes_on_to_others() -> None:
 @pytest.mark.parametrize("bar", [HealthFlag.READ_ONLY, HealthFlag.RECOVERING])
 async def test_what_the_primary_refuses_goes_on_to_others(bar: HealthFlag) -> None:
     cluster = await form_cluster()
-    cluster.nodes[1].fitness.bar(bar, "for the test")  # nobody has heard of it yet
+    cluster.nodes[1].health.bar(bar, "for the test")  # nobody has heard of it yet
     outcomes = await put(cluster, 0, KEYS)
     assert all(isinstance(outcome, Written) for outcome in outcomes)
 
@@ -253,7 +253,7 @@ async def test_what_comes_too_late_is_not_begun() -> None:
 
 async def test_what_can_not_make_its_deadline_is_refused_and_counted() -> None:
     cluster = await form_cluster()
-    admission = cluster.nodes[1].forwards.admission
+    admission = cluster.nodes[1].forward_handler.admission
     now_s = asyncio.get_running_loop().time()
     admission.look(now_s)
     admission.begin(FEW + 1)
@@ -270,7 +270,7 @@ async def test_what_can_not_make_its_deadline_is_refused_and_counted() -> None:
 async def test_all_of_them_count_as_under_way_until_they_have_ended() -> None:
     cluster = await form_cluster()
     keys = led_by(cluster, 1)
-    admission = cluster.nodes[1].forwards.admission
+    admission = cluster.nodes[1].forward_handler.admission
     cluster.network.treat(Fate.SILENT, source=1)
     told = begin(cluster, 0, keys, timeout_s=1.0)
     await asyncio.sleep(0.1)
@@ -329,7 +329,7 @@ async def test_one_that_hangs_holds_up_none_of_the_others() -> None:
 async def test_nor_does_it_make_the_primary_seem_slow() -> None:
     cluster = await form_cluster()
     keys = led_by(cluster, 1)
-    admission = cluster.nodes[1].forwards.admission
+    admission = cluster.nodes[1].forward_handler.admission
     hang(cluster, keys[3])
     await put(cluster, 0, keys, timeout_s=1.0)
     admission.begin(FEW)

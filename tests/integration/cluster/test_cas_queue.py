@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from kvstore.cluster.coordination.writing.cas_queue import HELD_S_MAX, MOMENT_S
+from kvstore.cluster.coordination.writing.cas_queue import CONFLICT_DELAY_S_MAX, GRACE_PERIOD_S
 from kvstore.cluster.model.requests import Condition, ConditionKind, Conflict, Found, Written
 from tests.support.in_process_cluster import GRACE_S, Cluster, form_cluster
 
@@ -97,24 +97,24 @@ async def test_a_refusal_that_no_others_wait_for_is_told_at_once() -> None:
     began_s = asyncio.get_running_loop().time()
     _, _, refusal = await refused_twice()
     assert refusal.turn
-    assert asyncio.get_running_loop().time() - began_s < MOMENT_S
+    assert asyncio.get_running_loop().time() - began_s < GRACE_PERIOD_S
 
 
 async def test_who_was_told_and_does_not_come_again_holds_others_up_for_a_moment_only() -> None:
     counter, _, _ = await refused_twice()
     began_s = asyncio.get_running_loop().time()
     assert isinstance(await counter.try_once(), Written)
-    assert MOMENT_S / 2 < asyncio.get_running_loop().time() - began_s < MOMENT_S + 2 * GRACE_S
+    assert GRACE_PERIOD_S / 2 < asyncio.get_running_loop().time() - began_s < GRACE_PERIOD_S + 2 * GRACE_S
     began_s = asyncio.get_running_loop().time()
     assert isinstance(await counter.try_once(), Written)
-    assert asyncio.get_running_loop().time() - began_s < MOMENT_S / 2, "nobody is waited for any more"
+    assert asyncio.get_running_loop().time() - began_s < GRACE_PERIOD_S / 2, "nobody is waited for any more"
 
 
 async def test_plain_writes_wait_for_nobody() -> None:
     counter, _, _ = await refused_twice()
     began_s = asyncio.get_running_loop().time()
     assert isinstance(await counter.cluster.put(1, counter.key, b"5"), Written)
-    assert asyncio.get_running_loop().time() - began_s < MOMENT_S / 2
+    assert asyncio.get_running_loop().time() - began_s < GRACE_PERIOD_S / 2
 
 
 @pytest.mark.parametrize("timeout_s", [0.3, 5.0])
@@ -129,4 +129,4 @@ async def test_nobody_waits_long_to_hear_of_a_refusal(timeout_s: float) -> None:
         return asyncio.get_running_loop().time() - began_s
 
     waits_s = await asyncio.gather(*(one() for _ in range(COUNTERS)))
-    assert max(waits_s) < min(HELD_S_MAX, timeout_s) + GRACE_S
+    assert max(waits_s) < min(CONFLICT_DELAY_S_MAX, timeout_s) + GRACE_S

@@ -8,8 +8,14 @@ from collections import deque
 import pytest
 from msgspec.structs import replace
 
-from kvstore.cluster.coordination.writing.batch import Write, batch_of_one
-from kvstore.cluster.coordination.writing.coalescing import APART_S_MAX, LEFT_S_MIN, ROOM, coalesced, outcome_of_earlier
+from kvstore.cluster.coordination.writing.batch import PendingWrite, batch_of_one
+from kvstore.cluster.coordination.writing.coalescing import (
+    DEADLINE_SPREAD_S_MAX,
+    REMAINING_S_MIN,
+    RESERVED_BALLOTS,
+    coalesce_puts,
+    outcome_of_earlier,
+)
 from kvstore.cluster.model.changes import Compute, Put, Settle
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import (
@@ -260,7 +266,7 @@ async def test_a_weak_write_beside_them_is_ordered_by_its_version() -> None:
 # -- which of them ----------------------------------------------------------------------------------------------------
 
 
-def write(change: Change | Compute, needed: int = 2, deadline_s: float = 5.0) -> Write:
+def write(change: Change | Compute, needed: int = 2, deadline_s: float = 5.0) -> PendingWrite:
     """One in a queue."""
     return batch_of_one(b"key", change, needed, deadline_s, lambda outcome: None), 0
 
@@ -268,10 +274,10 @@ def write(change: Change | Compute, needed: int = 2, deadline_s: float = 5.0) ->
 PLAIN = Put(b"value", "")
 
 
-def along(*behind: Write, first: Write | None = None) -> int:
+def along(*behind: PendingWrite, first: PendingWrite | None = None) -> int:
     """How many of those that wait go with the first."""
     waiting = deque(behind)
-    coalesced(first or write(PLAIN), waiting, 2, 0.0)
+    coalesce_puts(first or write(PLAIN), waiting, 2, 0.0)
     return len(behind) - len(waiting)
 
 
@@ -283,18 +289,18 @@ def along(*behind: Write, first: Write | None = None) -> int:
         write(PLAIN, needed=3),
         write(Settle()),
         write(Compute(lambda value, _: value, 0, "")),
-        write(PLAIN, deadline_s=5.1 + APART_S_MAX),
-        write(PLAIN, deadline_s=LEFT_S_MIN / 2),
+        write(PLAIN, deadline_s=5.1 + DEADLINE_SPREAD_S_MAX),
+        write(PLAIN, deadline_s=REMAINING_S_MIN / 2),
     ],
 )
-def test_a_run_ends_at_what_must_go_by_itself(other: Write) -> None:
+def test_a_run_ends_at_what_must_go_by_itself(other: PendingWrite) -> None:
     """And does not begin with it."""
     assert along(write(PLAIN), other, write(PLAIN)) == 1
     assert along(write(PLAIN), first=other) == 0
 
 
 def test_the_room_is_the_limit() -> None:
-    assert along(*[write(PLAIN)] * (ROOM + 5)) == ROOM
+    assert along(*[write(PLAIN)] * (RESERVED_BALLOTS + 5)) == RESERVED_BALLOTS
     assert along() == 0
 
 

@@ -83,7 +83,7 @@ async def test_reads_of_one_turn_are_one_message() -> None:
     assert values(outcomes) == [b"value of " + key for key in KEYS]
     receipts = {(outcome.acks, outcome.replicas) for outcome in outcomes if isinstance(outcome, Found)}
     assert receipts == {(2, ("n0", "n1"))}
-    assert len(cluster.nodes[0].context.sweeper) == 0
+    assert len(cluster.nodes[0].context.deadlines) == 0
 
 
 async def test_two_others_share_the_reading() -> None:
@@ -132,7 +132,7 @@ async def test_what_a_replica_says_of_a_digest_read() -> None:
     node.disk.set()
     await until(lambda: answered)
     assert await cluster.ask(1, digest_read) == Digests([there.ballot, UNSEEN, NONE, ballot])  # type: ignore[arg-type]
-    node.fitness.bar(HealthFlag.RECOVERING, "it lost its memory")
+    node.health.bar(HealthFlag.RECOVERING, "it lost its memory")
     assert await cluster.ask(1, digest_read) == Digests([UNSEEN] * 4)  # type: ignore[arg-type]
 
 
@@ -227,7 +227,7 @@ async def test_what_this_node_has_not_in_memory_is_not_compared() -> None:
 @pytest.mark.parametrize("bar", [HealthFlag.READ_ONLY, HealthFlag.UNVERIFIED])
 async def test_a_node_that_is_not_fit_does_not_go_by_what_it_holds(bar: HealthFlag) -> None:
     cluster = await agreeing(without=None)
-    cluster.nodes[0].fitness.bar(bar, "something stands against it")
+    cluster.nodes[0].health.bar(bar, "something stands against it")
     said = watch(cluster)
     assert values(await get_all(cluster, KEYS)) == [b"value of " + key for key in KEYS]
     assert DigestRead not in kinds(said)
@@ -311,7 +311,7 @@ async def test_a_digest_read_that_is_over_holds_on_to_nothing() -> None:
     """Its answer may be awaited for as long as the connection lives."""
     cluster = await agreeing(without=None)
     cluster.network.treat(Fate.SILENT, DigestRead, target=1)
-    sweeper = cluster.nodes[0].context.sweeper
+    sweeper = cluster.nodes[0].context.deadlines
     watched = []
     add = sweeper.add
     sweeper.add = lambda item: (watched.append(item), add(item))  # type: ignore[method-assign,assign,func-returns-value]

@@ -5,14 +5,14 @@ from __future__ import annotations
 import asyncio
 
 from kvstore.cluster.coordination.driver import OnOutcome, ProtocolContext
-from kvstore.cluster.coordination.hints import size_of
-from kvstore.cluster.coordination.writing.displaced_writes import AT_ONCE, ATTEMPT_S, INTERVAL_S
+from kvstore.cluster.coordination.hints import stored_size
+from kvstore.cluster.coordination.writing.displaced_writes import CONCURRENT_MERGES_MAX, INTERVAL_S, MERGE_TIMEOUT_S
 from kvstore.cluster.model.requests import Found, TimedOut, Written
 from kvstore.cluster.protocol.messages import Accept, Change, Outcome, Prepare, Read
 from kvstore.storage.record import Record
 from tests.support.in_process_cluster import MANY_KEYS, Cluster, Fate, form_cluster
 
-LONGER_THAN_AN_ATTEMPT_S = ATTEMPT_S + 4
+LONGER_THAN_AN_ATTEMPT_S = MERGE_TIMEOUT_S + 4
 
 
 async def keep_aside(cluster: Cluster, node_id: int, key: bytes, value: bytes) -> Record:
@@ -37,7 +37,7 @@ async def test_what_is_kept_aside_comes_back_under_its_own_origin_and_is_forgott
     assert (read.record.value, read.record.version) == (b"kept", record.version)
     await asyncio.sleep(INTERVAL_S)
     assert cluster.nodes[1].engine.folder.kept_aside == {}
-    assert len(cluster.nodes[1].merge_back) == 0
+    assert len(cluster.nodes[1].displaced_writes) == 0
 
 
 async def test_a_merge_that_gives_up_in_the_queue_breaks_neither_its_key_nor_the_deadlines() -> None:
@@ -65,12 +65,14 @@ async def test_a_silent_primary_holds_back_its_own_keys_only() -> None:
     """
     cluster = await form_cluster(4)
     paused = 3
-    held_back = [key for key in MANY_KEYS if cluster.topology.replicas_of(key)[0] == paused][: 2 * AT_ONCE]
+    held_back = [key for key in MANY_KEYS if cluster.topology.replicas_of(key)[0] == paused][
+        : 2 * CONCURRENT_MERGES_MAX
+    ]
     well = [key for key in MANY_KEYS if paused not in cluster.topology.replicas_of(key)][:5]
     cluster.network.treat(Fate.SILENT, target=paused)
     for key in held_back + well:
         await keep_aside(cluster, 0, key, b"kept")
-    await asyncio.sleep(2 * ATTEMPT_S + 4 * INTERVAL_S)
+    await asyncio.sleep(2 * MERGE_TIMEOUT_S + 4 * INTERVAL_S)
     for key in well:
         read = await cluster.get(0, key)
         assert isinstance(read, Found)
@@ -84,11 +86,11 @@ async def test_the_end_of_a_merge_that_nobody_knows_of_is_tried_again() -> None:
     key = cluster.key_led_by(0)
     cluster.network.treat(Fate.SILENT)
     await keep_aside(cluster, 1, key, b"kept")
-    await asyncio.sleep(ATTEMPT_S + INTERVAL_S)
-    assert len(cluster.nodes[1].merge_back) == 1
+    await asyncio.sleep(MERGE_TIMEOUT_S + INTERVAL_S)
+    assert len(cluster.nodes[1].displaced_writes) == 1
     cluster.network.heal()
-    await asyncio.sleep(2 * ATTEMPT_S)
-    assert len(cluster.nodes[1].merge_back) == 0
+    await asyncio.sleep(2 * MERGE_TIMEOUT_S)
+    assert len(cluster.nodes[1].displaced_writes) == 0
     assert set(cluster.values_on_disk(key)) == {b"kept"}
 
 
@@ -100,23 +102,23 @@ async def test_a_merge_whose_hand_over_fails_is_tried_again() -> None:
     node.context.submit = _broken
     await keep_aside(cluster, 1, b"key", b"kept")
     await asyncio.sleep(2 * INTERVAL_S)
-    assert len(node.merge_back) == 1
+    assert len(node.displaced_writes) == 1
     node.context.submit = hand_over
     await asyncio.sleep(2 * INTERVAL_S)
-    assert len(node.merge_back) == 0
+    assert len(node.displaced_writes) == 0
     assert set(cluster.values_on_disk(b"key")) == {b"kept"}
 
 
 async def test_merges_follow_one_another_without_a_pause() -> None:
     """There were sixteen each half second: what one replica missed in a minute took an hour."""
     cluster = await form_cluster()
-    keys = MANY_KEYS[: 20 * AT_ONCE]
+    keys = MANY_KEYS[: 20 * CONCURRENT_MERGES_MAX]
     at_once = AtOnce(cluster.nodes[1].context)
     await asyncio.gather(*(keep_aside(cluster, 1, key, b"kept") for key in keys))
     await asyncio.sleep(3 * INTERVAL_S)
-    assert len(cluster.nodes[1].merge_back) == 0
+    assert len(cluster.nodes[1].displaced_writes) == 0
     assert all(set(cluster.values_on_disk(key)) == {b"kept"} for key in keys)
-    assert at_once.most == AT_ONCE
+    assert at_once.most == CONCURRENT_MERGES_MAX
 
 
 async def test_without_a_majority_merges_are_not_tried_all_the_time() -> None:
@@ -124,12 +126,12 @@ async def test_without_a_majority_merges_are_not_tried_all_the_time() -> None:
     cluster.network.cut_off(0)
     cluster.network.cut_off(2)
     at_once = AtOnce(cluster.nodes[1].context)
-    for key in MANY_KEYS[: 20 * AT_ONCE]:
+    for key in MANY_KEYS[: 20 * CONCURRENT_MERGES_MAX]:
         await keep_aside(cluster, 1, key, b"kept")
     at_once.begun = 0
     await asyncio.sleep(4 * INTERVAL_S)
-    assert AT_ONCE < at_once.begun <= 5 * AT_ONCE
-    assert len(cluster.nodes[1].merge_back) == 20 * AT_ONCE
+    assert CONCURRENT_MERGES_MAX < at_once.begun <= 5 * CONCURRENT_MERGES_MAX
+    assert len(cluster.nodes[1].displaced_writes) == 20 * CONCURRENT_MERGES_MAX
 
 
 async def test_a_merge_brings_along_the_replica_that_refused_although_a_majority_has_the_write() -> None:
@@ -152,19 +154,19 @@ async def test_the_oldest_that_is_kept_aside_is_known_by_partition() -> None:
     cluster = await form_cluster()
     node = cluster.nodes[1]
     added: list[tuple[int, int]] = []
-    node.merge_back.on_added = lambda *what: added.append(what)
+    node.displaced_writes.on_added = lambda *what: added.append(what)
     partition = node.trees.partition_of(b"key")
     node.context.submit = _broken
     older = await keep_aside(cluster, 1, b"key", b"1")
     newer = await keep_aside(cluster, 1, b"key", b"2")
-    assert node.merge_back.oldest(partition) == older.version
-    assert node.merge_back.oldest(partition + 1) is None
+    assert node.displaced_writes.oldest_version(partition) == older.version
+    assert node.displaced_writes.oldest_version(partition + 1) is None
     assert added == [(partition, older.version), (partition, newer.version)]
-    assert (len(node.merge_back), node.merge_back.size_bytes) == (2, 2 * size_of(b"key", older))
+    assert (len(node.displaced_writes), node.displaced_writes.size_bytes) == (2, 2 * stored_size(b"key", older))
     node.context.submit = node.coordinator.submit_one
     await asyncio.sleep(2 * INTERVAL_S)
-    assert node.merge_back.oldest(partition) is None
-    assert (len(node.merge_back), node.merge_back.size_bytes) == (0, 0)
+    assert node.displaced_writes.oldest_version(partition) is None
+    assert (len(node.displaced_writes), node.displaced_writes.size_bytes) == (0, 0)
 
 
 class AtOnce:

@@ -289,8 +289,8 @@ async def test_an_old_copy_does_not_bring_it_back(apart: Cluster) -> None:
     assert await value_at(apart, AHEAD, key) is None
     for node in apart.nodes:
         await apart.ask(node.node_id, Accept(key, old, NONE))
-        node.merge_back.add(key, old)
-    await until(lambda: not any(len(node.merge_back) for node in apart.nodes))
+        node.displaced_writes.add(key, old)
+    await until(lambda: not any(len(node.displaced_writes) for node in apart.nodes))
     assert [await value_at(apart, node_id, key) for node_id in NODES] == [None] * 3
 
 
@@ -310,7 +310,7 @@ async def test_a_wrong_clock_is_not_believed(apart: Cluster) -> None:
 @pytest.mark.parametrize("step_ms", [-3_600_000, 3_600_000])
 async def test_a_node_whose_clock_is_wrong_lets_the_primary_say_what_is_there(step_ms: int) -> None:
     cluster = await form_cluster(wall_steps_ms={AHEAD: step_ms})
-    await until(lambda: not cluster.nodes[AHEAD].roster.is_clock_right)
+    await until(lambda: not cluster.nodes[AHEAD].peer_health.is_clock_right)
     key = cluster.key_led_by(RIGHT)
     await written(cluster, RIGHT, key, b"value", ttl_ms=TTL_MS)
     assert await value_at(cluster, AHEAD, key) == b"value"

@@ -9,7 +9,7 @@ from copy import deepcopy
 import pytest
 
 from kvstore.cluster.coordination.granted_fences import GrantedFences
-from kvstore.cluster.coordination.reading.listing import BEHIND_INTERNAL
+from kvstore.cluster.coordination.reading.listing import AFTER_INTERNAL_KEYS
 from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.locks.outcomes import LockGranted
@@ -186,11 +186,11 @@ async def test_a_fenced_deletion_is_not_purged_and_keeps_no_floor_busy() -> None
     assert held(cluster, neighbour) == [None] * 3
     assert all(record is not None and record.fences == {"lock": 7} for record in held(cluster))
     assert is_refused(await cluster.put(2, KEY, b"late", fence=STALE))
-    await until(lambda: not any(node.floors.held_back_by for node in cluster.nodes))
+    await until(lambda: not any(node.tombstone_gc.held_back_by for node in cluster.nodes))
     partition = cluster.nodes[0].trees.partition_of(KEY)
-    floors = [node.marks.floors[partition] for node in cluster.nodes]
+    floors = [node.watermarks.floors[partition] for node in cluster.nodes]
     for _ in range(3):  # nothing there to purge: the floor stays where it is, but for the rare look at the others
-        await cluster.nodes[0].floors.pass_over()
+        await cluster.nodes[0].tombstone_gc.pass_over()
         places = cluster.nodes[0].trees.places_of(partition)
         assert await cluster.nodes[0].engine.purgeable(*places, floors[0], 0) == []
     assert_trees_are_right(cluster)
@@ -249,7 +249,7 @@ async def test_a_lock_that_can_not_be_asked_leaves_the_write_not_applied() -> No
 
 
 async def test_so_many_fences_are_remembered_and_no_more(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvstore.cluster.coordination.granted_fences.REMEMBERED_MAX", 2)
+    monkeypatch.setattr("kvstore.cluster.coordination.granted_fences.CACHED_FENCES_MAX", 2)
     asked: list[bytes] = []
 
     async def read(request: ReadRequest) -> ReadOutcome:
@@ -259,7 +259,7 @@ async def test_so_many_fences_are_remembered_and_no_more(monkeypatch: pytest.Mon
 
     granted = GrantedFences(read, lambda: 2)
     for lock in ("a", "b", "a", "c", "a", "b"):
-        assert await granted.refusal(Fence(lock, 5), 1.0) is None
+        assert await granted.check(Fence(lock, 5), 1.0) is None
     assert asked == [lock_key(lock) for lock in ("a", "b", "c", "b")]
 
 
@@ -348,7 +348,7 @@ async def test_a_fenced_tombstone_that_somebody_lacks_is_sent_though_a_floor_cov
 
 
 async def recovered(node: Node) -> None:
-    await until(lambda: not node.fitness.bars & (HealthFlag.UNVERIFIED | HealthFlag.RECOVERING))
+    await until(lambda: not node.health.bars & (HealthFlag.UNVERIFIED | HealthFlag.RECOVERING))
 
 
 async def missed_by(cluster: Cluster, node_id: int) -> None:
@@ -377,7 +377,7 @@ async def test_recovery_loses_no_fence(missed: int, forgets: int, is_older: bool
     await missed_by(cluster, missed)
     await cluster.end(forgets)
     node = await cluster.begin(forgets, folder)
-    await until(lambda: node.fitness.bars & HealthFlag.RECOVERING)
+    await until(lambda: node.health.bars & HealthFlag.RECOVERING)
     await recovered(node)
     if missed != forgets:
         other = 3 - missed - forgets
@@ -408,7 +408,7 @@ async def test_a_damaged_record_comes_back_with_all_fences(damaged: int) -> None
     node = cluster.nodes[damaged]
     row = node.engine.folder.number_of(KEY)
     node.engine.damage(KEY, "its checksum is wrong")
-    await node.recollection.quarantine.found([Rot(row, KEY, "its checksum is wrong")])
+    await node.state_loss.quarantine.found([Rot(row, KEY, "its checksum is wrong")])
     await until(lambda: KEY not in node.replica.states.damaged and KEY in node.engine.folder.states)
     of_the_others = ({"lock": 5, "other": 3}, {"lock": 7, "other": 1}, {"lock": 7, "other": 3})
     assert fences(cluster)[damaged] == of_the_others[damaged]
@@ -438,7 +438,7 @@ async def test_leaves_that_are_summed_up_anew_have_the_fences_in_them() -> None:
 async def test_listings_begin_behind_what_is_the_stores_own(level: Level) -> None:
     cluster = await form()
     await grant(cluster, "\U0010ffff", 3)
-    assert lock_key("\U0010ffff") < BEHIND_INTERNAL < b"\x01"
+    assert lock_key("\U0010ffff") < AFTER_INTERNAL_KEYS < b"\x01"
     for key in (b"\x01", KEY, b"\xf4\x8f"):
         await cluster.put(0, key, b"x", needed=3)
     for at in range(3):

@@ -11,7 +11,7 @@ import pytest
 
 from kvstore.cluster.coordination import hints as hints_module
 from kvstore.cluster.coordination.driver import OnOutcome
-from kvstore.cluster.coordination.hints import ANSWER_S, IN_FLIGHT, INTERVAL_S, RATE_PER_S, size_of
+from kvstore.cluster.coordination.hints import IN_FLIGHT, INTERVAL_S, RATE_PER_S, REPLY_TIMEOUT_S, stored_size
 from kvstore.cluster.coordination.writing.weak_writes import HINT_AFTER_S
 from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.model.consistency import Level
@@ -241,11 +241,11 @@ async def test_an_eventual_write_needs_no_home_replica() -> None:
     written = hinted(await cluster.put(outsider.node_id, key, b"value", level=Level.EVENTUAL))
     assert (written.acks, written.replicas) == (1, (f"n{outsider.node_id}",))
     assert hints_of(outsider) == [(key, b"value", homes, True)]
-    assert outsider.hints.soles == 1
+    assert outsider.hints.only_copy_count == 1
     folder = await cluster.end(outsider.node_id)
     outsider = await cluster.begin(outsider.node_id, folder)
     assert hints_of(outsider) == [(key, b"value", homes, True)]
-    assert outsider.hints.soles == 1
+    assert outsider.hints.only_copy_count == 1
     come_back(cluster)
     await asyncio.sleep(2 * REPLAYED_S)
     assert [held(cluster.nodes[node_id], key) for node_id in homes] == [
@@ -277,7 +277,7 @@ async def test_an_eventual_write_does_not_wait_long_for_silent_replicas(timeout_
     assert asyncio.get_running_loop().time() - began_s < min(HINT_AFTER_S, timeout_s / 2) + 2 * GRACE_S
     assert hints_of(outsider) == [(KEY, b"value", cluster.topology.replicas_of(KEY), True)]
     come_back(cluster)
-    await asyncio.sleep(ANSWER_S + REPLAYED_S)
+    await asyncio.sleep(REPLY_TIMEOUT_S + REPLAYED_S)
     assert [held(node) is not None for node in cluster.nodes].count(True) == 3
 
 
@@ -307,15 +307,15 @@ async def test_a_node_that_may_not_vote_may_keep_an_eventual_write(bar: HealthFl
     await asyncio.sleep(1)
     node = cluster.nodes[0]
     leave(cluster, 1, 2)
-    node.fitness.bar(bar, "for a test")
-    node.fitness.recovering.update(range(cluster.topology.partitions))
+    node.health.bar(bar, "for a test")
+    node.health.recovering.update(range(cluster.topology.partitions))
     hinted(await cluster.put(0, KEY, b"value", level=Level.EVENTUAL))
     assert held(node) is None
-    node.fitness.clear(bar)
-    node.fitness.recovering.clear()
+    node.health.clear(bar)
+    node.health.recovering.clear()
     await asyncio.sleep(REPLAYED_S)
     assert held(node) is not None
-    assert node.hints.soles == 0
+    assert node.hints.only_copy_count == 0
     come_back(cluster)
     await asyncio.sleep(REPLAYED_S)
     assert cluster.values_on_disk(KEY) == [b"value"] * 3
@@ -407,7 +407,7 @@ async def test_hints_outlive_a_restart_of_their_keeper_and_their_numbers_go_on()
     keeper = await cluster.begin(0, await cluster.end(0))
     leave(cluster, 2)
     await asyncio.sleep(2)
-    assert (len(keeper.hints), keeper.hints.per_target()) == (3, {2: 3})
+    assert (len(keeper.hints), keeper.hints.counts_by_target()) == (3, {2: 3})
     hinted(await cluster.put(0, KEY, b"last", level=Level.WEAK))
     assert max(keeper.engine.folder.hints) > max(before)
     accepts = Accepts(cluster.nodes[2])
@@ -441,9 +441,9 @@ async def test_a_target_that_keeps_silent_holds_up_no_other() -> None:
     cluster.network.treat(Fate.SILENT, Accept, target=silent)
     await asyncio.sleep(REPLAYED_S)
     assert [held(cluster.nodes[node_id], key) is not None for node_id in (silent, *others)] == [False, True, True]
-    assert outsider.hints.soles == 0
+    assert outsider.hints.only_copy_count == 0
     come_back(cluster)
-    await asyncio.sleep(ANSWER_S + REPLAYED_S)
+    await asyncio.sleep(REPLY_TIMEOUT_S + REPLAYED_S)
     assert held(cluster.nodes[silent], key) is not None
     assert hints_of(outsider) == []
 
@@ -494,7 +494,7 @@ async def test_a_damaged_hint_is_dropped_and_stops_no_other(found: str) -> None:
     await asyncio.sleep(2 * REPLAYED_S)
     assert [held(cluster.nodes[2], key) is not None for key in (b"1", b"2", b"3")] == [True, False, True]
     assert hints_of(keeper) == []
-    assert (keeper.hints.size_bytes, keeper.hints.per_target()) == (0, {})
+    assert (keeper.hints.size_bytes, keeper.hints.counts_by_target()) == (0, {})
 
 
 async def test_a_hint_that_is_superseded_is_done_with() -> None:
@@ -508,7 +508,7 @@ async def test_a_hint_that_is_superseded_is_done_with() -> None:
     assert cluster.values_on_disk(KEY)[2] == b"newer"
     assert hints_of(cluster.nodes[0]) == []
     assert cluster.nodes[0].engine.folder.kept_aside == {}
-    assert len(cluster.nodes[0].merge_back) == 0
+    assert len(cluster.nodes[0].displaced_writes) == 0
 
 
 async def test_a_hint_that_a_promise_refuses_is_merged() -> None:
@@ -571,10 +571,16 @@ async def test_a_hint_is_never_gone_before_it_is_kept_aside() -> None:
     keeper.disk.clear()
     come_back(cluster)
     await asyncio.sleep(REPLAYED_S)
-    assert (keeper.hints.oldest(partition), keeper.merge_back.oldest(partition)) == (written.version, None)
+    assert (keeper.hints.oldest_version(partition), keeper.displaced_writes.oldest_version(partition)) == (
+        written.version,
+        None,
+    )
     keeper.disk.set()
     await asyncio.sleep(REPLAYED_S)
-    assert (keeper.hints.oldest(partition), keeper.merge_back.oldest(partition)) == (None, written.version)
+    assert (keeper.hints.oldest_version(partition), keeper.displaced_writes.oldest_version(partition)) == (
+        None,
+        written.version,
+    )
     assert list(keeper.engine.folder.kept_aside) == [(KEY, written.version)]
 
 
@@ -591,7 +597,7 @@ async def test_a_hint_older_than_a_floor_is_dropped() -> None:
     await asyncio.sleep(REPLAYED_S)
     assert held(target) is None
     assert hints_of(keeper) == []
-    assert len(keeper.merge_back) == 0
+    assert len(keeper.displaced_writes) == 0
 
 
 async def test_a_sole_hint_is_no_longer_sole_once_a_home_replica_has_it() -> None:
@@ -602,11 +608,11 @@ async def test_a_sole_hint_is_no_longer_sole_once_a_home_replica_has_it() -> Non
     leave(cluster, *others)
     await asyncio.sleep(REPLAYED_S)
     assert held(cluster.nodes[first], key) is not None
-    assert outsider.hints.soles == 0
+    assert outsider.hints.only_copy_count == 0
     assert hints_of(outsider) == [(key, b"value", tuple(others), False)]
     restarted = await cluster.begin(outsider.node_id, await cluster.end(outsider.node_id))
-    assert restarted.hints.soles == 0
-    assert restarted.hints.per_target() == dict.fromkeys(others, 1)
+    assert restarted.hints.only_copy_count == 0
+    assert restarted.hints.counts_by_target() == dict.fromkeys(others, 1)
 
 
 async def test_replaying_waits_while_much_is_kept_aside(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -622,11 +628,11 @@ async def test_replaying_waits_while_much_is_kept_aside(monkeypatch: pytest.Monk
     keeper.context.submit = _no_room
     come_back(cluster)
     await asyncio.sleep(REPLAYED_S)
-    assert len(keeper.merge_back) == IN_FLIGHT
+    assert len(keeper.displaced_writes) == IN_FLIGHT
     assert len(keeper.hints) == 2 * IN_FLIGHT
     keeper.context.submit = hand_over
     await asyncio.sleep(4 * REPLAYED_S)
-    assert (len(keeper.merge_back), len(keeper.hints)) == (0, 0)
+    assert (len(keeper.displaced_writes), len(keeper.hints)) == (0, 0)
 
 
 # -- the bound ---------------------------------------------------------------------------------------------------------
@@ -634,7 +640,7 @@ async def test_replaying_waits_while_much_is_kept_aside(monkeypatch: pytest.Monk
 
 def room_for(node: Node, count: int) -> None:
     """So many hints of these tests' keys and values fit, and not one more."""
-    node.hints.bytes_max = count * size_of(b"bound/0", Record(1, 1, True, b"x"))
+    node.hints.bytes_max = count * stored_size(b"bound/0", Record(1, 1, True, b"x"))
 
 
 async def test_at_the_bound_the_oldest_hints_go_first() -> None:
@@ -668,7 +674,7 @@ async def test_a_sole_hint_is_never_dropped_and_when_they_fill_the_room_no_more_
     assert len(keys) == 5
     leave(cluster, 0)
     keeper = cluster.nodes[3]
-    keeper.hints.bytes_max = sum(size_of(key, Record(1, 1, True, b"x")) for key in keys[:3])
+    keeper.hints.bytes_max = sum(stored_size(key, Record(1, 1, True, b"x")) for key in keys[:3])
     hinted(await cluster.put(3, keys[0], b"x", level=Level.EVENTUAL))
     leave(cluster, 1, 2)
     for key in keys[1:4]:
@@ -722,26 +728,26 @@ async def test_the_oldest_that_is_kept_or_under_way_is_known_by_partition() -> N
     cluster.network.treat(Fate.SILENT, Accept)
     writing = asyncio.create_task(cluster.put(0, KEY, b"slow", level=Level.WEAK, needed=2, timeout_s=1))
     await asyncio.sleep(0.5)
-    under_way = node.weak_writer.oldest(partition)
+    under_way = node.weak_writer.oldest_version(partition)
     outcome = await writing
     assert isinstance(outcome, Unknown)
     assert under_way == outcome.version
-    assert node.weak_writer.oldest(partition) is None
+    assert node.weak_writer.oldest_version(partition) is None
     leave(cluster, 2)
     cluster.network.treat(Fate.DELIVERED, target=1)
     older = hinted(await cluster.put(0, KEY, b"1", level=Level.WEAK))
     newer = hinted(await cluster.put(0, KEY, b"2", level=Level.WEAK))
-    assert node.weak_writer.oldest(partition) is None
-    assert node.hints.oldest(partition) == older.version
-    assert node.hints.oldest(partition + 1) is None
+    assert node.weak_writer.oldest_version(partition) is None
+    assert node.hints.oldest_version(partition) == older.version
+    assert node.hints.oldest_version(partition + 1) is None
     assert added == [(partition, older.version), (partition, newer.version)]
-    assert node.hints.per_target() == {2: 2}
+    assert node.hints.counts_by_target() == {2: 2}
     await asyncio.sleep(3)
     assert 2.9 <= node.hints.oldest_age_s(node.clock.wall_ms()) < 3.1
     come_back(cluster)
     await asyncio.sleep(REPLAYED_S)
-    assert node.hints.oldest(partition) is None
-    assert (node.hints.per_target(), node.hints.oldest_age_s(node.clock.wall_ms())) == ({}, 0)
+    assert node.hints.oldest_version(partition) is None
+    assert (node.hints.counts_by_target(), node.hints.oldest_age_s(node.clock.wall_ms())) == ({}, 0)
     assert node.hints.delivered == 2
 
 
@@ -768,7 +774,7 @@ async def test_no_write_stays_under_way(end: str) -> None:
         await cluster.put(3, key, b"value", level=level, timeout_s=1)
     node.disk.set()
     await asyncio.sleep(0.1)
-    assert node.weak_writer.oldest(node.trees.partition_of(key)) is None
+    assert node.weak_writer.oldest_version(node.trees.partition_of(key)) is None
 
 
 def _no_room(key: bytes, change: Change, needed: int, deadline_s: float, on_outcome: OnOutcome) -> None:

@@ -9,7 +9,7 @@ import pytest
 
 from kvstore.cluster.coordination.writing import primary
 from kvstore.cluster.coordination.writing.batch import batch_of_one
-from kvstore.cluster.coordination.writing.contention import ALONE_S
+from kvstore.cluster.coordination.writing.contention import QUIET_PERIOD_S
 from kvstore.cluster.model.changes import SETTLE, Put
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import (
@@ -273,7 +273,7 @@ async def test_those_that_wait_behind_a_first_write_take_their_turns() -> None:
 
 async def test_a_primary_that_is_alone_asks_nobody_before_a_first_write() -> None:
     cluster = await form_cluster()
-    await asyncio.sleep(ALONE_S + TURN_S)
+    await asyncio.sleep(QUIET_PERIOD_S + TURN_S)
     for keys in (keys_of(cluster, 10), keys_of(cluster, 20)):  # of the latter, half have prepared ballots
         said = watch(cluster)
         assert all(isinstance(outcome, Written) for outcome in await put_all(cluster, keys, b"first"))
@@ -284,7 +284,7 @@ async def test_a_primary_that_is_alone_asks_nobody_before_a_first_write() -> Non
 @pytest.mark.parametrize("others", ["weak writes", "a replica away", "another primary"])
 async def test_where_others_may_be_at_work_they_are_asked_first(others: str) -> None:
     cluster = await form_cluster()
-    await asyncio.sleep(ALONE_S + TURN_S)
+    await asyncio.sleep(QUIET_PERIOD_S + TURN_S)
     partition = partition_of(cluster.key_led_by(0), cluster.topology.partitions)
     *keys, other = [key for key in MANY_KEYS if partition_of(key, cluster.topology.partitions) == partition][:11]
     if others == "weak writes":
@@ -306,7 +306,7 @@ async def test_a_first_weak_write_leaves_no_first_strong_one_unknown() -> None:
     """It has the higher ballot and is there first, and nobody has written weakly for a while."""
     cluster = await form_cluster()
     for keys in (keys_of(cluster, 10), keys_of(cluster, 20)[10:]):
-        await asyncio.sleep(ALONE_S + TURN_S)
+        await asyncio.sleep(QUIET_PERIOD_S + TURN_S)
         weak = (cluster.put(1, key, b"weak", level=Level.WEAK) for key in keys)
         outcomes = await asyncio.gather(*weak, *(cluster.put(0, key, b"strong") for key in keys))
         assert [outcome for outcome in outcomes if not isinstance(outcome, Written)] == []

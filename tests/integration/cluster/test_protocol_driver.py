@@ -8,7 +8,13 @@ from typing import Any
 
 import pytest
 
-from kvstore.cluster.coordination.driver import SLOW_REPLICA_S, SWEEP_S, DeadlineTimer, HasDeadline, ProtocolDriver
+from kvstore.cluster.coordination.driver import (
+    DEADLINE_CHECK_S,
+    SLOW_REPLICA_S,
+    DeadlineTimer,
+    HasDeadline,
+    ProtocolDriver,
+)
 from kvstore.cluster.protocol.messages import Held, Prepare, Read
 from kvstore.cluster.protocol.steps import Pause, Replies, SendRequest, Step
 from tests.support.in_process_cluster import GRACE_S, Cluster, Fate, form_cluster
@@ -75,7 +81,7 @@ async def test_a_deadline_is_kept_to_a_sweep() -> None:
     await asyncio.sleep(2)
     for item in items:
         (expired_s,) = item.expired_s
-        assert item.deadline_s <= expired_s <= item.deadline_s + SWEEP_S + 1e-6
+        assert item.deadline_s <= expired_s <= item.deadline_s + DEADLINE_CHECK_S + 1e-6
     assert len(sweeper) == 0
 
 
@@ -146,7 +152,7 @@ async def test_a_vote_that_cannot_be_won_is_over_at_once() -> None:
     how, answers = await Talk(cluster, _once(_read(2))).ended
     assert how == "ended"
     assert {node_id for node_id, answer in answers if isinstance(answer, Held)} <= {0}
-    assert _now_s() - began_s < SWEEP_S
+    assert _now_s() - began_s < DEADLINE_CHECK_S
 
 
 @pytest.mark.parametrize(
@@ -176,7 +182,7 @@ async def test_an_answer_to_an_earlier_round_is_no_vote_in_the_next() -> None:
     """Two answers of one replica are one replica."""
     cluster = await form_cluster()
     cluster.network.treat(Fate.SILENT, target=2)
-    cluster.network.treat(Fate.DELIVERED, target=1, answer_after_s=SLOW_REPLICA_S + 2 * SWEEP_S)
+    cluster.network.treat(Fate.DELIVERED, target=1, answer_after_s=SLOW_REPLICA_S + 2 * DEADLINE_CHECK_S)
 
     def steps() -> Steps:
         yield _read(2, hedge=True)

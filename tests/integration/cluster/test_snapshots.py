@@ -49,4 +49,4 @@ async def test_a_key_that_is_deleted_meanwhile_stays_in_a_snapshot_however_long_
         page, _ = await snapshots.page(name, b"")
         assert page.records[b"key"].value == b"value"
     snapshots.drop(name, is_saved=True)
-    await until(lambda: all(node.floor_member.purged for node in cluster.nodes), long_s)
+    await until(lambda: all(node.gc_participant.purged for node in cluster.nodes), long_s)

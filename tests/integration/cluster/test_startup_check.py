@@ -258,7 +258,7 @@ def test_growth_is_written_now_and_then() -> None:
 
 
 async def settled(node: Node) -> None:
-    await until(lambda: not node.fitness.bars & BARS)
+    await until(lambda: not node.health.bars & BARS)
 
 
 async def restart_alone(cluster: Cluster, node_id: int) -> Node:
@@ -272,7 +272,7 @@ async def test_a_new_cluster_is_ready_at_once() -> None:
     began_s = asyncio.get_running_loop().time()
     cluster = await form_cluster()
     assert asyncio.get_running_loop().time() - began_s < 0.1
-    assert not any(node.fitness.bars for node in cluster.nodes)
+    assert not any(node.health.bars for node in cluster.nodes)
 
 
 async def test_a_node_that_nobody_has_answered_refuses_everything() -> None:
@@ -281,8 +281,8 @@ async def test_a_node_that_nobody_has_answered_refuses_everything() -> None:
     await cluster.put(0, key, b"value")
     node = await restart_alone(cluster, 2)
     await asyncio.sleep(LONG_S)
-    assert node.fitness.bars == HealthFlag.UNVERIFIED
-    assert "Not heard yet: n0, n1" in node.fitness.reasons[0]
+    assert node.health.bars == HealthFlag.UNVERIFIED
+    assert "Not heard yet: n0, n1" in node.health.reasons[0]
     ballot = node.ballots.tick()
     for request in (
         Read(key, value=True),
@@ -321,7 +321,7 @@ async def test_an_ordinary_restart_is_whole_however_much_it_said_of_itself() -> 
         for number in range(30):
             await cluster.put(0, b"key-%d" % number, b"again", needed=3)
         await asyncio.sleep(LONG_S)
-        assert not node.fitness.bars
+        assert not node.health.bars
         assert "recovery" not in node.engine.folder.facts
 
 
@@ -341,9 +341,9 @@ async def test_what_an_unverified_run_commits_does_not_hide_that_the_folder_is_o
     assert int(old.facts[UNVERIFIED_FROM]) < highest
     await cluster.end(2)
     node = await cluster.begin(2, old)
-    assert node.recollection.verification.standing is Standing.UNVERIFIED
+    assert node.state_loss.verification.standing is Standing.UNVERIFIED
     cluster.network.heal()
-    await until(lambda: node.fitness.bars & HealthFlag.RECOVERING)
+    await until(lambda: node.health.bars & HealthFlag.RECOVERING)
 
 
 async def test_a_contradiction_that_comes_after_the_majority_bars_the_node_at_once() -> None:
@@ -352,15 +352,15 @@ async def test_a_contradiction_that_comes_after_the_majority_bars_the_node_at_on
     old.in_use = False
     await cluster.end(4)
     for node_id in (0, 1):  # these two have forgotten it
-        cluster.nodes[node_id].recollection.peers = PeerMemory(None)
-    cluster.nodes[2].recollection.peers.told(4, cluster.nodes[4].recollection.boot, 10_000)
+        cluster.nodes[node_id].state_loss.peers = PeerMemory(None)
+    cluster.nodes[2].state_loss.peers.told(4, cluster.nodes[4].state_loss.boot, 10_000)
     cluster.network.cut_off(2)
     cluster.network.cut_off(3)
     node = await cluster.begin(4, old)
     await settled(node)
     cluster.network.rejoin(2)
-    await until(lambda: node.fitness.bars & HealthFlag.RECOVERING)
-    assert "n2 remembers 10000 transactions" in " ".join(node.fitness.reasons)
+    await until(lambda: node.health.bars & HealthFlag.RECOVERING)
+    assert "n2 remembers 10000 transactions" in " ".join(node.health.reasons)
     cluster.network.rejoin(3)
     await settled(node)
 
@@ -369,13 +369,13 @@ async def test_who_lost_its_memory_does_not_overwrite_what_is_remembered_of_it()
     cluster = await form_cluster()
     for number in range(10):
         await cluster.put(0, b"key-%d" % number, b"value", needed=3)
-    boot, sequence = cluster.nodes[2].recollection.mark()
+    boot, sequence = cluster.nodes[2].state_loss.mark()
     await cluster.end(2)
     cluster.network.cut_off(1)  # a recovery needs both
     node = await cluster.begin(2)
     await asyncio.sleep(LONG_S)
-    assert node.fitness.bars == HealthFlag.RECOVERING
-    told = cluster.nodes[0].recollection.peers.tell(2, boot + 1)
+    assert node.health.bars == HealthFlag.RECOVERING
+    told = cluster.nodes[0].state_loss.peers.tell(2, boot + 1)
     assert told is not None
     assert told.commit_sequence >= sequence
     assert told.incarnation != node.engine.incarnation
@@ -390,8 +390,8 @@ async def test_two_processes_on_copies_of_one_folder_are_noticed() -> None:
     await cluster.add(2, folder=copy)
     await cluster.nodes[2].load()
     await cluster.nodes[2].start()
-    await until(lambda: first.fitness.bars & HealthFlag.RECOVERING)
-    assert "another process works as this member" in " ".join(first.fitness.reasons)
+    await until(lambda: first.health.bars & HealthFlag.RECOVERING)
+    assert "another process works as this member" in " ".join(first.health.reasons)
 
 
 async def test_what_is_remembered_is_on_disk_and_idle_nodes_come_to_rest() -> None:
@@ -428,7 +428,7 @@ async def test_every_acknowledgement_is_covered_by_what_is_remembered() -> None:
     for number in range(5):
         before = cluster.nodes[2].engine.commit_sequence
         await cluster.put(0, key, b"%d" % number, needed=3)
-        assert commits_heard(cluster.nodes[0].recollection.peers, 2) > before
+        assert commits_heard(cluster.nodes[0].state_loss.peers, 2) > before
 
 
 async def test_a_single_member_verifies_itself() -> None:
@@ -456,8 +456,8 @@ async def test_a_folder_that_is_lost_at_once_is_noticed_by_one_that_was_killed_a
     await killed(cluster, 2)
     await cluster.begin(1, await killed(cluster, 1))
     node = await cluster.begin(2)
-    await until(lambda: node.fitness.bars & HealthFlag.RECOVERING)
-    assert "n1 remembers this member with another folder" in node.fitness.reasons[0]
+    await until(lambda: node.health.bars & HealthFlag.RECOVERING)
+    assert "n1 remembers this member with another folder" in node.health.reasons[0]
     cluster.network.rejoin(0)
     await settled(node)
 
@@ -475,8 +475,8 @@ async def test_the_question_is_answered_once_it_is_on_disk_who_asked() -> None:
         await node.load()
         await node.start()
     await asyncio.sleep(LONG_S)
-    assert cluster.nodes[1].fitness.bars == HealthFlag.UNVERIFIED
-    assert "Not heard yet: n0" in cluster.nodes[1].fitness.reasons[0]
+    assert cluster.nodes[1].health.bars == HealthFlag.UNVERIFIED
+    assert "Not heard yet: n0" in cluster.nodes[1].health.reasons[0]
     cluster.nodes[0].disk.set()
     for node in cluster.nodes:
         await settled(node)
@@ -489,15 +489,15 @@ async def test_whoever_forgot_its_peers_is_whole_only_once_it_knows_them_again()
     cluster.network.treat(Fate.SILENT, Heartbeat, source=1, target=2)
     node = await cluster.begin(2)
     await asyncio.sleep(LONG_S)
-    assert node.fitness.bars == HealthFlag.RECOVERING
-    assert "for word of n1" in node.fitness.reasons[0]
+    assert node.health.bars == HealthFlag.RECOVERING
+    assert "for word of n1" in node.health.reasons[0]
     cluster.network.heal()
     await settled(node)
     cluster.network.cut_off(0)
     await killed(cluster, 1)
     await cluster.begin(2, await killed(cluster, 2))
     lost = await cluster.begin(1)
-    await until(lambda: lost.fitness.bars & HealthFlag.RECOVERING)
+    await until(lambda: lost.health.bars & HealthFlag.RECOVERING)
 
 
 async def test_the_answer_to_a_beat_from_before_a_recovery_says_nothing_of_the_run_after_it() -> None:
@@ -505,10 +505,10 @@ async def test_the_answer_to_a_beat_from_before_a_recovery_says_nothing_of_the_r
     cluster = await form_cluster()
     await cluster.end(2)
     node = await cluster.begin(2)
-    before = node.recollection.boot
-    await until(lambda: node.recollection.boot != before and not node.fitness.bars)
+    before = node.state_loss.boot
+    await until(lambda: node.state_loss.boot != before and not node.health.bars)
     superseded = Alive(node.clock.wall_ms(), 1, 0, Remembered("other", 1, is_superseded=True))
-    node.recollection.answered(0, superseded, node.clock.monotonic_s(), before)
-    assert not node.fitness.bars
-    node.recollection.answered(0, superseded, node.clock.monotonic_s(), node.recollection.boot)
-    assert node.fitness.bars & HealthFlag.RECOVERING
+    node.state_loss.answered(0, superseded, node.clock.monotonic_s(), before)
+    assert not node.health.bars
+    node.state_loss.answered(0, superseded, node.clock.monotonic_s(), node.state_loss.boot)
+    assert node.health.bars & HealthFlag.RECOVERING

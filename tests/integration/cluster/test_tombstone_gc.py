@@ -53,7 +53,7 @@ def partition_of(cluster: Cluster, key: bytes) -> int:
 
 
 def floors(cluster: Cluster, key: bytes) -> list[int]:
-    return [node.marks.floors.get(partition_of(cluster, key), NONE) for node in cluster.nodes]
+    return [node.watermarks.floors.get(partition_of(cluster, key), NONE) for node in cluster.nodes]
 
 
 def roots(cluster: Cluster, key: bytes) -> set[int]:
@@ -101,7 +101,7 @@ async def test_a_deleted_key_leaves_nothing_behind_and_its_neighbours_everything
     assert min(floors(cluster, b"key")) > NONE
     assert len(roots(cluster, b"key")) == 1
     assert cluster.values_on_disk(neighbour) == [b"stays"] * 3
-    assert [node.floor_member.purged for node in cluster.nodes] == [1, 1, 1]
+    assert [node.gc_participant.purged for node in cluster.nodes] == [1, 1, 1]
     assert await is_absent(cluster, b"key")
     leaves = [node.engine.folder.leaves.get(node.trees.leaf_of(b"key"), 0) for node in cluster.nodes]
     assert len(set(leaves)) == 1
@@ -209,7 +209,7 @@ async def test_a_record_kept_aside_that_is_older_is_forgotten_and_not_merged() -
     for node in cluster.nodes:
         node.replica.states.keep_aside(b"key", weak, lambda: None)
     await asyncio.sleep(3)
-    assert [len(node.merge_back) for node in cluster.nodes] == [0] * 3
+    assert [len(node.displaced_writes) for node in cluster.nodes] == [0] * 3
     assert await is_absent(cluster, b"key")
 
 
@@ -253,7 +253,7 @@ async def test_a_floor_never_stands_against_a_record() -> None:
 
 def why(cluster: Cluster, key: bytes) -> str:
     """What the leader of the key's partition says."""
-    said = [node.floors.held_back_by.get(partition_of(cluster, key)) for node in cluster.nodes]
+    said = [node.tombstone_gc.held_back_by.get(partition_of(cluster, key)) for node in cluster.nodes]
     return next(reason for reason in said if reason is not None)
 
 
@@ -358,7 +358,7 @@ async def deleted_key(cluster: Cluster, key: bytes = b"key") -> None:
     await delete(cluster, 0, key)
     await asyncio.sleep(PURGE_AFTER_S - PASS_S)
     for node in cluster.nodes:
-        node.floors.pass_over = _nothing  # type: ignore[method-assign]  # from here on the test raises floors
+        node.tombstone_gc.pass_over = _nothing  # type: ignore[method-assign]  # from here on the test raises floors
     await asyncio.sleep(4 * PASS_S)
 
 
@@ -406,7 +406,7 @@ async def test_what_is_kept_aside_after_a_gate_breaks_it() -> None:
     floor = old_floor(cluster)
     await cluster.ask(1, Gate(partition, floor))
     cluster.nodes[1].replica.states.keep_aside(b"key", Record(early, early, True, b"weak"), lambda: None)
-    await until(lambda: len(cluster.nodes[1].merge_back) == 0)  # superseded by the deletion, and gone again
+    await until(lambda: len(cluster.nodes[1].displaced_writes) == 0)  # superseded by the deletion, and gone again
     answer = await cluster.ask(1, Confirm(partition, floor))
     assert isinstance(answer, Gated)
     assert not answer.is_clear
@@ -463,7 +463,7 @@ async def test_a_member_that_restarts_has_lost_its_gate_and_its_right_to_purge()
     floor = await sealed(cluster, b"key")
     folder = await cluster.end(1)
     node = await cluster.begin(1, folder)
-    await until(lambda: not node.fitness.bars)
+    await until(lambda: not node.health.bars)
     assert isinstance(await cluster.ask(1, Purge(partition, floor)), Unhealthy)
     answer = await cluster.ask(1, Confirm(partition, floor))
     assert isinstance(answer, Gated)
@@ -485,7 +485,7 @@ async def test_a_leader_that_dies_half_way_leaves_nothing_that_stays_so() -> Non
 
 async def test_a_replica_that_restarts_before_it_could_purge_does_so_with_the_next_floor() -> None:
     cluster = await form_cluster(anti_entropy_interval_s=5.0)
-    passes = [node.floors.pass_over for node in cluster.nodes]
+    passes = [node.tombstone_gc.pass_over for node in cluster.nodes]
     await deleted_key(cluster)
     partition = partition_of(cluster, b"key")
     floor = await sealed(cluster, b"key")
@@ -493,13 +493,13 @@ async def test_a_replica_that_restarts_before_it_could_purge_does_so_with_the_ne
         assert isinstance(await cluster.ask(node_id, Purge(partition, floor)), Purged)
     folder = await cluster.end(2)
     node = await cluster.begin(2, folder)
-    await until(lambda: not node.fitness.bars)
+    await until(lambda: not node.health.bars)
     await asyncio.sleep(20)
     assert floors(cluster, b"key") == [floor] * 3
     assert held(cluster, b"key") == [False, False, True]  # it does not know any more what was compared
     for number, pass_over in enumerate(passes[:2]):
-        cluster.nodes[number].floors._passes = 29
-        cluster.nodes[number].floors.pass_over = pass_over  # type: ignore[method-assign]
+        cluster.nodes[number].tombstone_gc._passes = 29
+        cluster.nodes[number].tombstone_gc.pass_over = pass_over  # type: ignore[method-assign]
     await asyncio.sleep(3 * PASS_S)
     assert held(cluster, b"key") == [False] * 3
 
@@ -610,7 +610,7 @@ async def test_an_old_copy_of_a_folder_brings_nothing_back() -> None:
     assert held(cluster, b"key") == [False] * 3
     await cluster.end(1)
     node = await cluster.begin(1, copy)
-    await until(lambda: not node.fitness.bars, 120)
+    await until(lambda: not node.health.bars, 120)
     assert held(cluster, b"key") == [False] * 3
     assert len(set(floors(cluster, b"key"))) == 1
     assert await is_absent(cluster, b"key")

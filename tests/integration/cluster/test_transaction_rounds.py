@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from kvstore.cluster.coordination.driver import SWEEP_S
+from kvstore.cluster.coordination.driver import DEADLINE_CHECK_S
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.intents import CommitOrAbort, ResolveIntent
 from kvstore.cluster.model.operations import Edit, Set
@@ -67,7 +67,7 @@ async def test_with_more_copies_than_a_majority_it_responds_after_the_unlock() -
 
 async def test_while_an_older_node_runs_it_responds_after_the_unlock() -> None:
     cluster, keys = await with_two_keys()
-    cluster.nodes[0].roster.protocols[2] = REQUEST_LOG_PROTOCOL
+    cluster.nodes[0].peer_health.protocols[2] = REQUEST_LOG_PROTOCOL
     assert isinstance(await write_new(cluster, keys), Ended)
     assert all(cluster.values_on_disk(key).count(b"new") >= 2 for key in keys)
 
@@ -101,7 +101,7 @@ async def test_a_slow_weak_read_does_not_look_for_a_verdict_beyond_its_timeout()
     now_s = asyncio.get_running_loop().time
     began_s = now_s()
     assert isinstance(await cluster.get(2, keys[0], level=Level.WEAK, needed=2, timeout_s=0.09), Found)
-    assert now_s() - began_s <= 0.09 + SWEEP_S
+    assert now_s() - began_s <= 0.09 + DEADLINE_CHECK_S
 
 
 async def test_an_attempt_does_not_commit_if_a_write_has_replaced_one_of_its_intents() -> None:

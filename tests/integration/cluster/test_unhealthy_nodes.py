@@ -10,7 +10,7 @@ from unittest.mock import AsyncMock
 import pytest
 from structlog.testing import capture_logs
 
-from kvstore.cluster.coordination.writing.primary_handoff import PASSES_MAX
+from kvstore.cluster.coordination.writing.primary_handoff import REDIRECTS_MAX
 from kvstore.cluster.membership.failure_detector import HEARTBEAT_INTERVAL_S
 from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.model.changes import SETTLE, Put
@@ -54,7 +54,7 @@ async def test_a_node_whose_clock_is_off_takes_no_writes_until_it_is_right(step_
     await soon()
     if when == "while it runs":
         assert abs(bad.ballots.now_ms() + step_ms - clock.wall_ms()) <= 1, "ballots go on from before"
-    assert f"{abs(step_ms) / 1000:.1f} s {'ahead of' if step_ms > 0 else 'behind'} n1" in "".join(bad.fitness.reasons)
+    assert f"{abs(step_ms) / 1000:.1f} s {'ahead of' if step_ms > 0 else 'behind'} n1" in "".join(bad.health.reasons)
     for level in LEVELS:
         refused = await cluster.put(0, KEY, b"refused", level=level)
         assert isinstance(refused, Unavailable)
@@ -70,7 +70,7 @@ async def test_a_node_whose_clock_is_off_takes_no_writes_until_it_is_right(step_
     assert cluster.values_on_disk(KEY)[0] is None
     clock.wall_step_ms = 0
     await soon()
-    assert bad.fitness.reasons == []
+    assert bad.health.reasons == []
     for level in LEVELS:
         assert isinstance(await cluster.put(0, KEY, b"again", level=level, needed=3), Written)
     assert abs(bad.ballots.now_ms() - clock.wall_ms()) <= 1
@@ -99,7 +99,7 @@ async def test_three_clocks_that_are_far_apart_and_none_of_them_wrong() -> None:
     """Each is within what is allowed of a majority, though the first and the last are not of one another."""
     cluster = await form_cluster(wall_steps_ms={0: 4_000, 2: -4_000})
     await soon()
-    assert [node.fitness.reasons for node in cluster.nodes] == [[], [], []]
+    assert [node.health.reasons for node in cluster.nodes] == [[], [], []]
     for level in LEVELS:
         for at in range(3):
             key = b"%d %s" % (at, level.encode())
@@ -113,7 +113,7 @@ async def test_a_step_that_all_share_is_followed() -> None:
     for node in cluster.nodes:
         node.clock.wall_step_ms = -HOUR_MS
     await soon()
-    assert [node.fitness.reasons for node in cluster.nodes] == [[], [], []]
+    assert [node.health.reasons for node in cluster.nodes] == [[], [], []]
     assert all(abs(node.ballots.now_ms() - node.clock.wall_ms()) <= 1 for node in cluster.nodes)
     for level in LEVELS:
         assert isinstance(await cluster.put(0, KEY, b"later", level=level, needed=3), Written)
@@ -141,7 +141,7 @@ async def test_a_node_that_hears_nobody_is_not_barred() -> None:
     cluster.network.treat(Fate.UNSENT, target=1)
     cluster.network.treat(Fate.UNSENT, target=2)
     await soon()
-    assert all(not node.fitness.bars & HealthFlag.BAD_CLOCK for node in cluster.nodes)
+    assert all(not node.health.bars & HealthFlag.BAD_CLOCK for node in cluster.nodes)
 
 
 async def test_peers_refuse_a_node_that_does_not_know_that_its_clock_is_off() -> None:
@@ -150,15 +150,15 @@ async def test_peers_refuse_a_node_that_does_not_know_that_its_clock_is_off() ->
     bad = cluster.nodes[0]
     key = cluster.key_led_by(1)
     await soon()
-    bad.wall_watch.look = bad.wall_watch._judge = lambda: None  # type: ignore[method-assign]
+    bad.clock_monitor.look = bad.clock_monitor._judge = lambda: None  # type: ignore[method-assign]
     bad.clock.wall_step_ms = HOUR_MS
     await soon()
-    assert not bad.fitness.bars
-    assert "n0 is off: 3600.0 s ahead of this node's" in (cluster.nodes[1].why_refuse(0) or "")
-    assert cluster.nodes[1].why_refuse(2) is None
+    assert not bad.health.bars
+    assert "n0 is off: 3600.0 s ahead of this node's" in (cluster.nodes[1].rejection_reason(0) or "")
+    assert cluster.nodes[1].rejection_reason(2) is None
     for _ in range(20):
         await asyncio.sleep(SOON_S / 20)
-        assert not cluster.nodes[1].roster.is_writable(0), "whatever it says of itself, and whoever beats"
+        assert not cluster.nodes[1].peer_health.is_writable(0), "whatever it says of itself, and whoever beats"
     weak = await cluster.put(0, key, b"refused", level=Level.WEAK, needed=2, timeout_s=1)
     strong = await cluster.put(0, key, b"refused", timeout_s=1)
     assert isinstance(weak, Unknown)
@@ -172,7 +172,7 @@ async def test_peers_refuse_a_node_that_does_not_know_that_its_clock_is_off() ->
         assert isinstance(await sent(bad, 1, harmless), harmless.grant)
     bad.clock.wall_step_ms = 0
     await soon()
-    assert cluster.nodes[1].why_refuse(0) is None
+    assert cluster.nodes[1].rejection_reason(0) is None
     assert isinstance(await sent(bad, 1, Forward(key, Put(b"taken", ""), 2, 500)), Forwarded)
 
 
@@ -316,7 +316,7 @@ async def test_what_was_acknowledged_with_a_wrong_clock_before_anybody_could_tel
     assert isinstance(acknowledged, Written)
     cluster.network.heal()
     await soon()
-    assert cluster.nodes[0].fitness.bars == HealthFlag.BAD_CLOCK
+    assert cluster.nodes[0].health.bars == HealthFlag.BAD_CLOCK
     read = await cluster.get(2, KEY, level=level, needed=2)
     assert isinstance(read, Found)
     cluster.nodes[0].clock.wall_step_ms = 0
@@ -387,13 +387,13 @@ async def test_a_write_is_done_while_two_nodes_take_each_other_for_its_primary(k
     written = await cluster.put(0, key, b"before", needed=3)
     assert isinstance(written, Written)
     third = cluster.topology.replicas_of(key)[2]
-    cluster.nodes[third].fitness.on_fit()
+    cluster.nodes[third].health.on_fit()
     await asyncio.sleep(HEARTBEAT_INTERVAL_S)
     cluster.network.treat(Fate.LOST, Heartbeat)
     first.engine.folder.bytes_free = RESERVE_BYTES - 1
-    await until(lambda: first.fitness.bars)
+    await until(lambda: first.health.bars)
     assert isinstance(await cluster.put(0, key, None, condition=Condition(kind, written.version)), Written)
-    assert first.coordinator.forwarded <= PASSES_MAX
+    assert first.coordinator.forwarded <= REDIRECTS_MAX
 
 
 async def test_a_full_disk_is_not_filled_with_words_about_it(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -470,13 +470,13 @@ async def test_a_disk_at_the_edge_does_not_flap() -> None:
     async with full(cluster, 0):
         node.engine.folder.bytes_free = int(RESERVE_BYTES * ENOUGH) - 1
         await asyncio.sleep(2 * INTERVAL_S)
-        assert node.fitness.bars == HealthFlag.READ_ONLY
+        assert node.health.bars == HealthFlag.READ_ONLY
         node.engine.folder.bytes_free = int(RESERVE_BYTES * ENOUGH)
         await asyncio.sleep(2 * INTERVAL_S)
-        assert not node.fitness.bars
+        assert not node.health.bars
         node.engine.folder.bytes_free = RESERVE_BYTES
         await asyncio.sleep(2 * INTERVAL_S)
-        assert not node.fitness.bars
+        assert not node.health.bars
 
 
 async def test_a_small_disk_keeps_a_twentieth() -> None:
@@ -486,24 +486,24 @@ async def test_a_small_disk_keeps_a_twentieth() -> None:
     node.engine.folder.bytes_total = total
     node.engine.folder.bytes_free = total // 20
     await asyncio.sleep(2 * INTERVAL_S)
-    assert not node.fitness.bars
+    assert not node.health.bars
     node.engine.folder.bytes_free = total // 20 - 1
     await asyncio.sleep(2 * INTERVAL_S)
-    assert node.fitness.bars == HealthFlag.READ_ONLY
+    assert node.health.bars == HealthFlag.READ_ONLY
 
 
 @pytest.mark.parametrize("reserve_bytes", [RESERVE_BYTES, 0])
 async def test_a_disk_without_any_room_ends_nothing(reserve_bytes: int) -> None:
     """The transaction under way waits; what it holds is told to nobody before it is written."""
     cluster = await form_cluster()
-    cluster.nodes[0].disk_watch.reserve_bytes = reserve_bytes
+    cluster.nodes[0].disk_monitor.reserve_bytes = reserve_bytes
     await cluster.put(0, KEY, b"before", needed=3)
     folder = cluster.nodes[0].engine.folder
     folder.bytes_free = 0
     written = asyncio.ensure_future(cluster.put(1, KEY, b"during", needed=3))
     await asyncio.sleep(4 * INTERVAL_S)
     assert not written.done()
-    assert cluster.nodes[0].fitness.bars == HealthFlag.READ_ONLY | HealthFlag.STUCK
+    assert cluster.nodes[0].health.bars == HealthFlag.READ_ONLY | HealthFlag.STUCK
     assert isinstance(await cluster.put(0, KEY, None), NoDiskSpace), "it could only wait"
     assert cluster.values_on_disk(KEY) == [b"before", b"during", b"during"]
     folder.bytes_free = folder.bytes_total
@@ -512,4 +512,4 @@ async def test_a_disk_without_any_room_ends_nothing(reserve_bytes: int) -> None:
     assert outcome.acks == 3
     await asyncio.sleep(4 * INTERVAL_S)
     assert cluster.values_on_disk(KEY)[0] == b"during"
-    assert not cluster.nodes[0].fitness.bars
+    assert not cluster.nodes[0].health.bars

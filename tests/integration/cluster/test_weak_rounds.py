@@ -175,13 +175,13 @@ async def test_it_counts_as_under_way_until_somebody_has_it() -> None:
     key = KEYS[0]
     partition = partition_of(key, cluster.topology.partitions)
     writer = cluster.nodes[0].weak_writer
-    assert writer.oldest(partition) is None
+    assert writer.oldest_version(partition) is None
     work = asyncio.create_task(cluster.put(0, key, b"new", level=Level.WEAK, timeout_s=2))
     await asyncio.sleep(TURN_S)
-    assert writer.oldest(partition) is not None
+    assert writer.oldest_version(partition) is not None
     cluster.nodes[0].disk.set()
     assert isinstance(await work, Written)
-    assert writer.oldest(partition) is None
+    assert writer.oldest_version(partition) is None
 
 
 async def test_strong_and_weak_writes_of_one_turn_do_not_share_a_count() -> None:
@@ -248,9 +248,9 @@ async def test_where_too_few_are_left_at_the_end_of_the_turn_nothing_is_sent(is_
     cluster.network.cut_off(1)
     cluster.network.cut_off(2)
     if not is_own_left:
-        node.fitness.bar(HealthFlag.UNVERIFIED, "for the test")
+        node.health.bar(HealthFlag.UNVERIFIED, "for the test")
     await asyncio.sleep(TURN_S)
     assert told == [Unavailable(2, int(is_own_left), ("n0",) if is_own_left else ())]
     await asyncio.sleep(1)
     assert cluster.values_on_disk(KEYS[0]) == [b"before"] * 3
-    assert node.weak_writer.oldest(partition_of(KEYS[0], cluster.topology.partitions)) is None
+    assert node.weak_writer.oldest_version(partition_of(KEYS[0], cluster.topology.partitions)) is None

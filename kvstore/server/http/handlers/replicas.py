@@ -8,7 +8,7 @@ from typing import Any
 
 from kvstore.api.error_mapping import rfc3339
 from kvstore.api.paths import value_members
-from kvstore.cluster.coordination.reading.replica_inspector import Compared, Copies, Copy
+from kvstore.cluster.coordination.reading.replica_inspector import KeyComparison, ReplicaCopy, ReplicaInspector
 from kvstore.server.auth.rights import Right
 from kvstore.server.http.access import Page, page_within
 from kvstore.server.http.dispatch import RequestContext
@@ -27,9 +27,9 @@ async def list_compared(visit: RequestContext) -> Answer:
     after = visit.choice.after.encode()
     unheard: set[str] = set()
 
-    async def fetch(prefix: bytes, limit: int) -> Page[Compared]:
+    async def fetch(prefix: bytes, limit: int) -> Page[KeyComparison]:
         page = await copies.page(prefix, after, limit, choice.timeout_s)
-        unheard.update(page.unheard)
+        unheard.update(page.unresponsive)
         return [(one.key, one) for one in page.keys], page.next_after
 
     readable = visit.caller.rights.within(Right.READ, choice.prefix.encode())
@@ -44,22 +44,22 @@ async def show_values(visit: RequestContext) -> Answer:
     """GET /v1/replicas/values. The key is a parameter, for browsers can't send `..` in a path."""
     copies = _copies(visit)
     left_s = await visit.service.budget.reserve_key(visit, visit.choice.key)
-    return json_answer(_key(await copies.of_key(visit.choice.key, left_s)))
+    return json_answer(_key(await copies.inspect_key(visit.choice.key, left_s)))
 
 
-def _copies(visit: RequestContext) -> Copies:
+def _copies(visit: RequestContext) -> ReplicaInspector:
     if not visit.service.view.topology.epoch:
         raise Problem("quorum-unavailable", "This node is no member of a cluster, and knows no replicas. Ask a member.")
     visit.has_waited = True  # for the slowest replica, which says nothing of this node's load
     return visit.service.backend.copies
 
 
-def _key(one: Compared) -> dict[str, Any]:
+def _key(one: KeyComparison) -> dict[str, Any]:
     replicas = [_replica(copy) | {"behind": copy in one.behind} for copy in one.copies]
     return {"key": one.key.decode(), "partition": one.partition, "agreement": one.agreement, "replicas": replicas}
 
 
-def _replica(copy: Copy) -> dict[str, Any]:
+def _replica(copy: ReplicaCopy) -> dict[str, Any]:
     told: dict[str, Any] = {"name": copy.node, "state": copy.state}
     if copy.entry is None:
         return told

@@ -14,7 +14,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from kvstore.api.stats_report import Report
-from kvstore.cluster.coordination.reading.replica_inspector import Compared, ComparedPage
+from kvstore.cluster.coordination.reading.replica_inspector import ComparisonPage, KeyComparison
 from kvstore.cluster.membership.topology import Member, Topology
 from kvstore.cluster.model.changes import Put, Settle
 from kvstore.cluster.model.intents import Applied
@@ -73,11 +73,11 @@ class NotingAdmin:
 class NoCopies:
     """Replicas that hold nothing."""
 
-    async def of_key(self, key: bytes, timeout_s: float) -> Compared:
-        return Compared(key, 0, [], [], "same")
+    async def inspect_key(self, key: bytes, timeout_s: float) -> KeyComparison:
+        return KeyComparison(key, 0, [], [], "same")
 
-    async def page(self, prefix: bytes, after: bytes, limit: int, timeout_s: float) -> ComparedPage:
-        return ComparedPage([], None, ())
+    async def page(self, prefix: bytes, after: bytes, limit: int, timeout_s: float) -> ComparisonPage:
+        return ComparisonPage([], None, ())
 
 
 class HonestBackend:
