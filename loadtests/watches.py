@@ -17,7 +17,7 @@ import psutil
 
 import kvstore
 from kvstore.cluster.runtime.tasks import until
-from kvstore.server.http.server import allow_files
+from kvstore.server.http.server import raise_open_file_limit
 from kvstore.tools.local.cluster import HOST
 from loadtests.cluster import LoadCluster, fresh_cluster
 
@@ -97,7 +97,7 @@ def _spread(times_s: Sequence[float]) -> str:
 @click.option("--rate", default=20.0, help="Puts a second, at most.")
 def main(watchers: int, prefixes: int, puts: int, rate: float) -> None:
     with fresh_cluster() as cluster:
-        allow_files(watchers)
+        raise_open_file_limit(watchers)
         cluster.run(measure(cluster, watchers, prefixes, puts, rate))
 
 

@@ -21,7 +21,7 @@ from kvstore.server.auth.keyring import ROOT, Caller, Keyring
 from kvstore.server.auth.rights import Grant, Right, Span
 from kvstore.server.auth.tokens import SECRET
 from kvstore.server.config.node_config import NodeConfig
-from kvstore.server.http.conditions import KV_FENCE, fence_of
+from kvstore.server.http.conditions import KV_FENCE, fence_from_headers
 from kvstore.server.http.responses import Problem
 
 if TYPE_CHECKING:
@@ -35,7 +35,9 @@ INVALID_TOKEN, INSUFFICIENT_SCOPE = (
 )
 """The challenges of RFC 6750, section 3.1. OAuth libraries read the error code to decide whether to renew a token."""
 HOW = "Send `Authorization: Bearer TOKEN`, or Basic with the token as the password; `kvstore token create` makes one."
-UNCONFIRMED = "this node can't reach a majority of those that keep the tokens, and does not guess which are valid"
+TOKENS_UNCONFIRMED = (
+    "this node can't reach a majority of those that keep the tokens, and does not guess which are valid"
+)
 ELSEWHERE = "Ask another node, or use the root token, which needs no majority."
 
 T = TypeVar("T")
@@ -44,7 +46,7 @@ _Known = tuple[Caller, tuple[str, ...], int, float, int]
 reading of the tokens, and until when on both clocks. To find it anew for each costs a get 5 %."""
 
 
-class For(Enum):
+class Scope(Enum):
     """What a route needs its right for."""
 
     NAME = auto()
@@ -67,23 +69,23 @@ class For(Enum):
     """No token is needed."""
 
 
-class Need(NamedTuple):
+class Requirement(NamedTuple):
     """What a route needs."""
 
     right: Right | None
-    scope: For
+    scope: Scope
     also: Right | None = None
     """A second right for the same."""
 
 
-class ReadTokensFirst(Exception):
+class TokenRefreshNeeded(Exception):
     """The token may be newer than what this node knows, or that is too old. Raised once for a visit."""
 
     def __init__(self, reading: asyncio.Future[bool]) -> None:
         self.reading = reading
 
 
-class WrongToken(Problem):
+class InvalidToken(Problem):
     """A failed attempt, whose answer is slowed down."""
 
     def one_too_many(self) -> Problem:
@@ -92,21 +94,21 @@ class WrongToken(Problem):
         return Problem("too-many-attempts", detail, headers="Retry-After: 1\r\n", close=True)
 
 
-class Access:
+class AccessControl:
     """Of a node with authentication."""
 
     def __init__(self, config: NodeConfig, keyring: Keyring, wall_ms: Callable[[], int]) -> None:
         self.keyring = keyring
         self._wall_ms = wall_ms
-        by_setting = {For.HEALTH: config.health_access, For.METRICS: config.metrics_access}
-        self._open = [For.ANYBODY, *(scope for scope, setting in by_setting.items() if setting == "open")]
+        by_setting = {Scope.HEALTH: config.health_access, Scope.METRICS: config.metrics_access}
+        self._open = [Scope.ANYBODY, *(scope for scope, setting in by_setting.items() if setting == "open")]
         self.failures = dict.fromkeys(("missing", "wrong", "expired", "unconfirmed", "forbidden"), 0)
 
     def check(self, visit: RequestContext, route: Route, rest_of_path: str) -> None:
-        """Finds out who asks, and whether he may. Raises KvstoreError or ReadTokensFirst."""
+        """Finds out who asks, and whether he may. Raises KvstoreError or TokenRefreshNeeded."""
         # Requests for other routes can have the same headers and the same kind, but need other rights.
-        is_key_route = visit.head.raw_path.startswith(KEYS)
-        known: _Known | None = visit.parsed.get(route.kind) if is_key_route else None
+        is_key_route = visit.request.raw_path.startswith(KEYS)
+        known: _Known | None = visit.parse_cache.get(route.kind) if is_key_route else None
         is_valid = False
         if known is not None:
             caller, starts, reading, until_s, until_ms = known
@@ -114,16 +116,16 @@ class Access:
             if is_valid and rest_of_path.startswith(starts):
                 visit.caller = caller
                 return
-        right, scope, also = route.needs
+        right, scope, also = route.requires
         if scope in self._open:
             return
-        visit.caller = self.identify(visit)
+        visit.caller = self.authenticate(visit)
         if right is not None:
             self._check(visit, route, right, rest_of_path)
         if also is not None:
             self._check(visit, route, also, rest_of_path)
-        elif is_key_route and right is not None and visit.parsed and not is_valid:  # These headers came before.
-            visit.parsed[route.kind] = self._known(visit.caller, right)
+        elif is_key_route and right is not None and visit.parse_cache and not is_valid:  # These headers came before.
+            visit.parse_cache[route.kind] = self._known(visit.caller, right)
 
     def _known(self, caller: Caller, right: Right) -> _Known:
         starts = (span.start.decode() for span in caller.rights.within(right, b"") if not span.is_single)
@@ -139,24 +141,24 @@ class Access:
 
     def _check(self, visit: RequestContext, route: Route, right: Right, rest_of_path: str) -> None:
         caller = visit.caller
-        scope = route.needs.scope
-        if route.name_of is not None and scope is For.NAME:
-            name = route.name_of(rest_of_path)
-            headers = visit.head.headers
+        scope = route.requires.scope
+        if route.parse_name is not None and scope is Scope.NAME:
+            name = route.parse_name(rest_of_path)
+            headers = visit.request.headers
             fence = None
             if KV_FENCE in headers:
-                fence = fence_of(headers, Level.STRONG, is_read=right is Right.READ)
-            self.demand(caller, right, name if type(name) is bytes else name.encode(), fence)
+                fence = fence_from_headers(headers, Level.STRONG, is_read=right is Right.READ)
+            self.require(caller, right, name if type(name) is bytes else name.encode(), fence)
             return
-        if scope is For.EVERYTHING:
-            self.demand(caller, right, b"")
+        if scope is Scope.EVERYTHING:
+            self.require(caller, right, b"")
             return
-        choice = route.parameters.parse(visit.query, visit.service.view.topology.n)
+        choice = route.query_parser.parse(visit.query, visit.service.view.topology.n)
         spans = caller.rights.within(right, choice.prefix.encode())
-        if scope is For.KEY:
-            self.demand(caller, right, choice.key)
-        elif not spans or (scope is For.WHOLE_PREFIX and spans != [Span(choice.prefix.encode())]):
-            refusal = self.lacking(caller, Grant(right, choice.prefix))
+        if scope is Scope.KEY:
+            self.require(caller, right, choice.key)
+        elif not spans or (scope is Scope.WHOLE_PREFIX and spans != [Span(choice.prefix.encode())]):
+            refusal = self.permission_denied(caller, Grant(right, choice.prefix))
             if spans:
                 refusal.detail = (
                     f"The token {caller.name} has the right `{right}` for only some of the keys that begin so, and "
@@ -164,14 +166,14 @@ class Access:
                 )
             raise refusal
 
-    def demand(self, caller: Caller, right: Right, name: bytes, fence: Fence | None = None) -> None:
+    def require(self, caller: Caller, right: Right, name: bytes, fence: Fence | None = None) -> None:
         """Raises Problem unless he may do that with the key or name. A fence shuts others out, as its lock does."""
         if not caller.rights.allow(right, name):
-            raise self.lacking(caller, Grant(right, name.decode()))
+            raise self.permission_denied(caller, Grant(right, name.decode()))
         if fence is not None:
-            self.demand(caller, Right.LOCK, fence.lock.encode())
+            self.require(caller, Right.LOCK, fence.lock.encode())
 
-    def lacking(self, caller: Caller, grant: Grant) -> Problem:
+    def permission_denied(self, caller: Caller, grant: Grant) -> Problem:
         """What he is told who has not been granted that."""
         self.failures["forbidden"] += 1
         what = repr(grant.prefix) if grant.prefix else "everything"
@@ -181,9 +183,9 @@ class Access:
         )
         return Problem("forbidden", detail, headers=INSUFFICIENT_SCOPE, needs=str(grant))
 
-    def identify(self, visit: RequestContext) -> Caller:
-        """Whose token the request bears, if that is valid now. Raises Problem or ReadTokensFirst."""
-        header = visit.head.headers.get(hdrs.AUTHORIZATION, "")
+    def authenticate(self, visit: RequestContext) -> Caller:
+        """Whose token the request bears, if that is valid now. Raises Problem or TokenRefreshNeeded."""
+        header = visit.request.headers.get(hdrs.AUTHORIZATION, "")
         caller = self.keyring.met.get(header) or self._meet(visit, header)
         if caller is not ROOT:
             now_ms = self._wall_ms()
@@ -195,11 +197,11 @@ class Access:
 
     def _meet(self, visit: RequestContext, header: str) -> Caller:
         if not header:
-            self.failures["missing"] += visit.head.raw_path != LIVE  # to clients any answer is a sign of life
+            self.failures["missing"] += visit.request.raw_path != LIVE  # to clients any answer is a sign of life
             raise Problem(
                 "unauthenticated", f"A token is needed here, and nothing was done. {HOW}", headers=_challenge(visit)
             )
-        secret = secret_in(header)
+        secret = secret_from_authorization(header)
         caller = self.keyring.find(secret)
         if caller is None:
             if SECRET.fullmatch(secret) and not visit.has_read_tokens and visit.caller.name is None:
@@ -211,13 +213,13 @@ class Access:
 
     def _unconfirmed(self, visit: RequestContext) -> Exception:
         if visit.has_read_tokens is None and visit.route is None:
-            return ReadTokensFirst(self.keyring.next_reading())
+            return TokenRefreshNeeded(self.keyring.next_reading())
         self.failures["unconfirmed"] += 1
-        return Problem("quorum-unavailable", f"Nothing was done: {UNCONFIRMED}. {ELSEWHERE}")
+        return Problem("quorum-unavailable", f"Nothing was done: {TOKENS_UNCONFIRMED}. {ELSEWHERE}")
 
-    def _wrong(self, visit: RequestContext, reason: str, what: str) -> WrongToken:
+    def _wrong(self, visit: RequestContext, reason: str, what: str) -> InvalidToken:
         self.failures[reason] += 1
-        return WrongToken("unauthenticated", f"{what}, and nothing was done. {HOW}", headers=_challenge(visit))
+        return InvalidToken("unauthenticated", f"{what}, and nothing was done. {HOW}", headers=_challenge(visit))
 
 
 def _challenge(visit: RequestContext) -> str:
@@ -226,12 +228,12 @@ def _challenge(visit: RequestContext) -> str:
     Only a request that carried a token gets an error code. Basic is not offered to a script in a page, because the
     browser would open its own password dialog on top of the page's form.
     """
-    headers = visit.head.headers
-    bearer = INVALID_TOKEN if secret_in(headers.get(hdrs.AUTHORIZATION, "")) else BEARER
+    headers = visit.request.headers
+    bearer = INVALID_TOKEN if secret_from_authorization(headers.get(hdrs.AUTHORIZATION, "")) else BEARER
     return bearer if "X-Requested-With" in headers else bearer + BASIC
 
 
-def secret_in(header: str) -> str:
+def secret_from_authorization(header: str) -> str:
     """Empty where there is none. Of Basic it is the password; the user's name where that stands alone."""
     scheme, _, text = header.partition(" ")
     if scheme.lower() != "basic":
@@ -247,7 +249,7 @@ Page = tuple[list[tuple[bytes, T]], bytes | None]
 """Things by their names, in order, and behind which name the next page begins, if there is one."""
 
 
-async def page_within(
+async def fetch_permitted_page(
     spans: Sequence[Span], after: bytes, limit: int, fetch: Callable[[bytes, int], Awaitable[Page[T]]]
 ) -> Page[T]:
     """One page of what lies in these spans. fetch(prefix, limit) gives one of all that is behind `after`.

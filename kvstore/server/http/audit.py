@@ -9,20 +9,20 @@ from aiohttp import hdrs
 
 from kvstore.api.error_mapping import rfc3339
 from kvstore.server.auth.tokens import without_secrets
-from kvstore.server.http.access import For
-from kvstore.server.http.responses import REPLAYED, Answer
+from kvstore.server.http.access import Scope
+from kvstore.server.http.responses import REPLAYED, Response
 
 if TYPE_CHECKING:
-    from kvstore.server.http.dispatch import RequestContext, Routes
+    from kvstore.server.http.dispatch import RequestContext, RouteTable
 
 
-def lines_of(visit: RequestContext, routes: Routes, answer: Answer | None) -> list[dict[str, object]]:
+def lines_of(visit: RequestContext, routes: RouteTable, answer: Response | None) -> list[dict[str, object]]:
     """One, or one for each of its deeds; none for health, metrics or a static file. answer: None if its client left."""
-    path = visit.head.raw_path.partition("?")[0]
+    path = visit.request.raw_path.partition("?")[0]
     by_method, name = routes.find(path)
-    route = by_method.get(visit.head.method)
-    is_attempt = visit.route is None and hdrs.AUTHORIZATION in visit.head.headers
-    if route is not None and route.needs.scope in (For.HEALTH, For.METRICS, For.ANYBODY) and not is_attempt:
+    route = by_method.get(visit.request.method)
+    is_attempt = visit.route is None and hdrs.AUTHORIZATION in visit.request.headers
+    if route is not None and route.requires.scope in (Scope.HEALTH, Scope.METRICS, Scope.ANYBODY) and not is_attempt:
         return []
     line: dict[str, object] = {
         "time": rfc3339(visit.service.wall_ms()),
@@ -30,9 +30,9 @@ def lines_of(visit: RequestContext, routes: Routes, answer: Answer | None) -> li
         "token": visit.caller.name,
         "address": visit.client.address,
         "request_id": without_secrets(visit.request_id),
-        "method": visit.head.method,
+        "method": visit.request.method,
         "path": _text(path.removesuffix(name)) if by_method else None,
-        "right": route and route.needs.right,
+        "right": route and route.requires.right,
         "status": answer and answer.status,
     }
     if visit.client.certificate:
@@ -46,7 +46,7 @@ def lines_of(visit: RequestContext, routes: Routes, answer: Answer | None) -> li
     for field, _, text in (part.partition("=") for part in visit.query.split("&")):
         if field in ("prefix", "key"):
             line.setdefault(field, _text(text.replace("+", " ")))
-    return [line | deed for deed in visit.deeds] or [line]
+    return [line | deed for deed in visit.audit_entries] or [line]
 
 
 def _text(raw: str) -> str:

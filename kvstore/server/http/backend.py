@@ -57,7 +57,7 @@ class MemberView(msgspec.Struct, frozen=True):
     """The highest version of what nodes say to one another that it speaks; None until it has told."""
 
 
-class Backend(Protocol):
+class NodeBackend(Protocol):
     """Coordinates requests, within their timeouts, give or take a turn of the loop. Outcomes are values; an exception
     from here is a fault of ours, answered with 500.
 
@@ -130,7 +130,7 @@ class Backend(Protocol):
         """Compares the partition's replicas now and brings them together; why not, where none could be asked."""
 
 
-async def outcome_of(begin: Callable[[T, Callable[[Any], None]], None], request: T) -> Any:
+async def await_outcome(begin: Callable[[T, Callable[[Any], None]], None], request: T) -> Any:
     """Awaits what a Backend begins."""
     outcome: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
     begin(request, partial(settle, outcome))
@@ -169,5 +169,5 @@ class ClusterView(Protocol):
     def convergence(self) -> Mapping[str, object]:
         """How far this node is from agreeing with the others, as openapi.json describes it."""
 
-    def unready(self) -> Sequence[str]:
+    def not_ready_reasons(self) -> Sequence[str]:
         """Why this node should get no requests now, in words; empty when it is ready."""

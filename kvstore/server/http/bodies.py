@@ -30,7 +30,7 @@ SMALL_BYTES = 64 << 10
 """No more than this costs hardly more than none."""
 
 
-class Bodies:
+class BodyReader:
     """Reads bodies and counts the bytes of those in memory, until their Visit (dispatch.py) is over."""
 
     def __init__(self, bytes_max: int, timeout_s: float) -> None:
@@ -38,11 +38,11 @@ class Bodies:
         self._bytes_max = bytes_max
         self._timeout_s = timeout_s
         self.bytes_in_flight = 0
-        self.bytes_to_come = 0
+        self.bytes_expected = 0
         """Of those that are on their way. A client that never sends them takes nobody's room."""
         self.bytes_limit: Callable[[], float] = lambda: math.inf
         """What all of them may be now, for large bodies."""
-        self.refused = 0
+        self.rejected = 0
 
     async def read(self, request: BaseRequest, limit: int) -> bytes:
         """The whole body, of at most `limit` bytes. Raises Problem too-large, slow-body, overloaded, bad-request."""
@@ -51,11 +51,11 @@ class Bodies:
             if request.content.total_bytes > limit:  # the body stays unread, so that a replay can still read it
                 raise _too_large(limit)
             body = request.content.read_nowait()
-            self.take(body, limit)
+            self.account_for(body, limit)
             return body
         return await self._read_slowly(request, limit)
 
-    def take(self, body: bytes, limit: int) -> int:
+    def account_for(self, body: bytes, limit: int) -> int:
         """Counts a body that came with its head, as small ones do: so many bytes. Raises Problem too-large or
         overloaded."""
         size = len(body)
@@ -71,7 +71,7 @@ class Bodies:
             raise _too_large(limit)
         expected = min(limit, BATCH_BYTES_MAX) if declared is None else declared
         self._require_room(expected, is_large=expected > SMALL_BYTES)
-        self.bytes_to_come += expected
+        self.bytes_expected += expected
         try:
             _invite(request)
             async with asyncio.timeout(self._timeout_s):
@@ -87,7 +87,7 @@ class Bodies:
                 raise
             raise ConnectionResetError("the client has gone") from error
         finally:
-            self.bytes_to_come -= expected
+            self.bytes_expected -= expected
         return body
 
     async def _collect(self, request: BaseRequest, limit: int) -> bytes:
@@ -108,8 +108,8 @@ class Bodies:
 
     def _require_room(self, count: int, is_large: bool) -> None:
         together = self.bytes_in_flight + count
-        if together > self._bytes_max or (is_large and together + self.bytes_to_come > self.bytes_limit()):
-            self.refused += 1
+        if together > self._bytes_max or (is_large and together + self.bytes_expected > self.bytes_limit()):
+            self.rejected += 1
             held = f"{self.bytes_in_flight:,} bytes of bodies already"
             raise overloaded(f"Requests hold {held}; nothing was done. Try again.")
 
@@ -160,12 +160,12 @@ def _is_zero(parameter: str) -> bool:
     return name.strip() == "q" and weight.strip().rstrip("0") in ("0.", ".", "")
 
 
-def stored_type(headers: Headers) -> str:
+def content_type_to_store(headers: Headers) -> str:
     """The Content-Type to keep with a value. Raises BadRequest."""
     return validation.content_type(headers.get(hdrs.CONTENT_TYPE) or DEFAULT_CONTENT_TYPE)
 
 
-def refuse_encoding(headers: Headers) -> None:
+def reject_content_encoding(headers: Headers) -> None:
     """Values are kept as they come, so a coded body would be read back coded and undeclared."""
     if hdrs.CONTENT_ENCODING not in headers:
         return
@@ -212,7 +212,7 @@ def decode_json(body: bytes | msgspec.Raw, kind: type[T]) -> T:
         raise _bad("it is nested too deeply") from None
 
 
-def refuse_ambiguity(body: bytes) -> None:
+def reject_duplicate_fields(body: bytes) -> None:
     """Raises Problem bad-json for a field that stands twice in its object: parsers differ on which one counts."""
     try:
         _check_fields(body.decode())
@@ -230,7 +230,7 @@ def decode_strictly(body: bytes, kind: type[T]) -> T:
     """Decode the body, and refuse it if a field occurs twice. Raises Problem bad-json or too-large."""
     outline = outline_of(body)
     said = decode_json(body, kind)
-    refuse_ambiguity(outline)
+    reject_duplicate_fields(outline)
     return said
 
 
@@ -272,7 +272,7 @@ def _bad(why: str) -> Problem:
 LOCK_BODY_BYTES_MAX = 4_096
 """The longest owner, each of its bytes escaped, and as much again."""
 VOTE_BODY_BYTES_MAX = VALUE_BYTES_MAX + LOCK_BODY_BYTES_MAX
-TTL = "10s"
+DEFAULT_TTL = "10s"
 """The lease of who asks for none: long enough for a pause of the process, short enough to wait for."""
 
 KV_LOCK_TOKEN = istr("KV-Lock-Token")
@@ -283,7 +283,7 @@ TOKEN_BYTES = 24
 _NEW_TOKEN = re.compile("[0-9a-f]{32,256}")
 
 
-class Asked(msgspec.Struct, frozen=True, gc=False):
+class LeaseRequest(msgspec.Struct, frozen=True, gc=False):
     """What somebody who wants a lock, or to lead, has said."""
 
     owner: str
@@ -294,7 +294,7 @@ class Asked(msgspec.Struct, frozen=True, gc=False):
 
 class _AcquireBody(Struct, forbid_unknown_fields=True):
     owner: str
-    ttl: Any = TTL
+    ttl: Any = DEFAULT_TTL
     wait: Any = "0"
     permits: float = 1
     """2.0 is a whole number, too, says JSON Schema."""
@@ -302,7 +302,7 @@ class _AcquireBody(Struct, forbid_unknown_fields=True):
 
 class _CampaignBody(Struct, forbid_unknown_fields=True):
     candidate: str
-    ttl: Any = TTL
+    ttl: Any = DEFAULT_TTL
     wait: Any = "0"
 
 
@@ -315,19 +315,19 @@ class _ProposalBody(Struct, forbid_unknown_fields=True):
     value: Raw = Raw(b"null")
 
 
-def parse_acquire(body: bytes) -> Asked:
+def parse_acquire(body: bytes) -> LeaseRequest:
     """Of `{"owner", "ttl", "wait", "permits"}`. Raises BadRequest."""
     said = decode_strictly(body, _AcquireBody)
     owner = validation.owner("owner", said.owner)
-    return Asked(
+    return LeaseRequest(
         owner, validation.lease_ms(duration_ms("ttl", said.ttl)), _wait_s(said.wait), validation.permits(said.permits)
     )
 
 
-def parse_campaign(body: bytes) -> Asked:
+def parse_campaign(body: bytes) -> LeaseRequest:
     """Of `{"candidate", "ttl", "wait"}`. Raises BadRequest."""
     said = decode_strictly(body, _CampaignBody)
-    return Asked(
+    return LeaseRequest(
         validation.owner("candidate", said.candidate),
         validation.lease_ms(duration_ms("ttl", said.ttl)),
         _wait_s(said.wait),
@@ -347,7 +347,7 @@ def parse_proposal(body: bytes) -> Proposal:
     return validation.proposal(validation.owner("candidate", said.candidate), bytes(said.value))
 
 
-def token_header(headers: Headers) -> str:
+def token_from_header(headers: Headers) -> str:
     """The token that a DELETE comes with. Raises BadRequest."""
     tokens = headers.getall(KV_LOCK_TOKEN, [])
     if len(tokens) != 1:

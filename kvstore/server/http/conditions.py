@@ -46,7 +46,7 @@ IF_ABSENT = Condition(ConditionKind.IF_ABSENT)
 NEVER = Condition(ConditionKind.IF_VERSION, NONE)
 """No value has that version: a write on it is refused, and told the one that there is."""
 
-Tags = frozenset[int] | str
+ETags = frozenset[int] | str
 """The versions that a list of ETags names, or `*`."""
 
 
@@ -54,10 +54,10 @@ Tags = frozenset[int] | str
 class Preconditions:
     """What a request asks of the version that its key has (None: no value), in the order of section 13.2.2."""
 
-    match: Tags | None
+    match: ETags | None
     unmodified_since_s: int | None
     """In Unix seconds; None, too, where If-Match goes before it."""
-    none_match: Tags | None
+    none_match: ETags | None
     modified_since_s: int | None
     """Likewise, where If-None-Match does."""
 
@@ -67,7 +67,7 @@ class Preconditions:
             return _matches(self.match, version)
         return self.unmodified_since_s is None or version is None or modified_s(version) <= self.unmodified_since_s
 
-    def is_known(self, version: int | None) -> bool:
+    def client_has_version(self, version: int | None) -> bool:
         """Whether If-None-Match names it, or else has not changed by If-Modified-Since: the client has it already."""
         if self.none_match is not None:
             return _matches(self.none_match, version)
@@ -75,7 +75,7 @@ class Preconditions:
             self.modified_since_s is not None and version is not None and modified_s(version) <= self.modified_since_s
         )
 
-    def exact(self) -> Condition | None:
+    def as_write_condition(self) -> Condition | None:
         """The same for the store to check, of a write; None where it has no word for it."""
         match = self.match
         none_match = self.none_match
@@ -86,7 +86,7 @@ class Preconditions:
         return IF_EXISTS if isinstance(match, str) else Condition(ConditionKind.IF_VERSION, next(iter(match), NONE))
 
 
-def preconditions(headers: Headers, *, is_read: bool) -> Preconditions | None:
+def parse_preconditions(headers: Headers, *, is_read: bool) -> Preconditions | None:
     """Those of a request, None when it has none. Raises BadRequest."""
     match = _versions(headers, hdrs.IF_MATCH)
     none_match = _versions(headers, hdrs.IF_NONE_MATCH)
@@ -101,14 +101,14 @@ def write_condition(headers: Headers, level: Level) -> tuple[Condition, Precondi
     """The condition of a PUT or DELETE, and what narrowed() needs where the store can't check it. Raises BadRequest."""
     if hdrs.CONTENT_RANGE in headers:
         raise bad(hdrs.CONTENT_RANGE, "a value is written whole; nothing was written")
-    asked = preconditions(headers, is_read=False)
+    asked = parse_preconditions(headers, is_read=False)
     if asked is None:
         return ALWAYS, None
-    exact = asked.exact()
+    exact = asked.as_write_condition()
     return (validation.condition(NEVER, level), asked) if exact is None else (validation.condition(exact, level), None)
 
 
-def narrowed(asked: Preconditions, outcome: WriteOutcome) -> Condition | None:
+def retry_condition(asked: Preconditions, outcome: WriteOutcome) -> Condition | None:
     """What a refused write is to be tried on once more: the version that was found, if it is one of those asked for.
 
     Who comes between the two has changed the key, so that the second refusal is right.
@@ -116,7 +116,7 @@ def narrowed(asked: Preconditions, outcome: WriteOutcome) -> Condition | None:
     if not isinstance(outcome, Conflict) or outcome.fence is not None:
         return None
     version = outcome.version
-    if not asked.is_met(version) or asked.is_known(version):
+    if not asked.is_met(version) or asked.client_has_version(version):
         return None
     return IF_ABSENT if version is None else Condition(ConditionKind.IF_VERSION, version)
 
@@ -136,7 +136,7 @@ def parse_if_match(text: str) -> Condition:
     return Condition(ConditionKind.IF_VERSION, parse_version(text[1:-1] if text[:1] == text[-1:] == '"' else text))
 
 
-def fence_of(headers: Headers, level: Level, *, is_read: bool) -> Fence | None:
+def fence_from_headers(headers: Headers, level: Level, *, is_read: bool) -> Fence | None:
     """The fence of a request for one key, None when it has none. Raises BadFence or NeedsStrong."""
     if KV_FENCE not in headers:
         return None
@@ -157,7 +157,7 @@ def parse_fence(text: str, level: Level, *, is_read: bool) -> Fence:
     return validation.fence(percent_decode(parts[1], "fence"), int(parts[2]), level, done)
 
 
-def turn_of(headers: Headers) -> int | None:
+def queue_ticket_from_headers(headers: Headers) -> int | None:
     """What a 412 gave the client for its next try, 0 for its first; None where it does not say. Raises BadRequest."""
     text = headers.get(KV_TURN)
     if text is None:
@@ -167,7 +167,7 @@ def turn_of(headers: Headers) -> int | None:
     return int(text)
 
 
-def refuse_fence(headers: Headers) -> None:
+def reject_fence(headers: Headers) -> None:
     """For what bears none: ignored, it would let a paused holder believe that it is checked. Raises BadRequest."""
     if KV_FENCE in headers:
         raise BadFence(
@@ -176,14 +176,14 @@ def refuse_fence(headers: Headers) -> None:
         )
 
 
-def refuse_conditions(headers: Headers) -> None:
+def reject_conditions(headers: Headers) -> None:
     """For a write of several keys, which would go through whatever they say. Raises BadRequest."""
     for name in (hdrs.IF_MATCH, hdrs.IF_NONE_MATCH, hdrs.IF_UNMODIFIED_SINCE):
         if name in headers:
             raise bad(name, "it is for one key, and nothing was written; a transaction has `compare`")
 
 
-def _versions(headers: Headers, name: str) -> Tags | None:
+def _versions(headers: Headers, name: str) -> ETags | None:
     if name not in headers:
         return None
     text = ",".join(headers.getall(name))
@@ -205,7 +205,7 @@ def _listed(name: str, text: str) -> Iterator[int]:
                 yield parse_version(tag[2])
 
 
-def _matches(wanted: Tags, version: int | None) -> bool:
+def _matches(wanted: ETags, version: int | None) -> bool:
     return version is not None and (isinstance(wanted, str) or version in wanted)
 
 

@@ -23,10 +23,10 @@ import structlog
 from aiohttp import hdrs, web
 
 from kvstore.cluster.runtime.tasks import safely
-from kvstore.server.http.dispatch import Client, Dispatcher
+from kvstore.server.http.dispatch import ClientInfo, Dispatcher
 from kvstore.server.http.guard import HEADERS_MAX, LINE_BYTES_MAX, reason
-from kvstore.server.http.header_cache import KnownHeads
-from kvstore.server.http.responses import Answer, StraightHead
+from kvstore.server.http.header_cache import HeaderCache
+from kvstore.server.http.responses import FastRequest, Response
 
 KEEP_ALIVE_S = 75.0
 """Longer than the idle time of common proxies, so that they close first and no request meets a closing socket."""
@@ -41,9 +41,9 @@ SLOW_READER_S = 30.0
 never reads can't hold values in our memory."""
 NEVER_S = 1e8
 """aiohttp's own timer knows nothing of the lane's answers: it never comes."""
-LOOK_AGAIN_S = 0.05
+EVICTION_RETRY_S = 0.05
 """Where all connections are at work, none is looked for again so soon."""
-PROBES = {"TCP_KEEPIDLE": 10, "TCP_KEEPALIVE": 10, "TCP_KEEPINTVL": 5, "TCP_KEEPCNT": 3}
+TCP_KEEPALIVE_OPTIONS = {"TCP_KEEPIDLE": 10, "TCP_KEEPALIVE": 10, "TCP_KEEPINTVL": 5, "TCP_KEEPCNT": 3}
 """Of a connection whose client waits: a machine that vanished without a word is given up on after 25 seconds."""
 _BLANK_LINE = b"\r\n\r\n"
 _CHUNK = re.compile(rb"([0-9A-Fa-f]{1,8})\r\n")
@@ -57,7 +57,7 @@ class WaitingClient:
     A connection outlives its requests, so what was registered for one of them goes with it.
     """
 
-    def __init__(self, connection: Connection, waits: bool) -> None:
+    def __init__(self, connection: ServerConnection, waits: bool) -> None:
         self._connection = connection
         self.waits = waits
         self._callbacks: list[Callable[[], None]] = []
@@ -91,31 +91,31 @@ class WaitingClient:
 
 
 @contextlib.contextmanager
-def waiting_client(connection: Connection, waits: bool) -> Iterator[WaitingClient]:
+def track_client(connection: ServerConnection, waits: bool) -> Iterator[WaitingClient]:
     """Track the client of a request for as long as the block lasts. Only a client that `waits` gets callbacks."""
     client = WaitingClient(connection, waits)
     if waits:
-        connection.client = client
+        connection.waiting_client = client
         _probe(connection.transport)
         connection.close_if_deaf()
     try:
         yield client
     finally:
         if waits:
-            connection.client = None
+            connection.waiting_client = None
         client.answered()
 
 
 def _probe(transport: asyncio.Transport | None) -> None:
     peer = None if transport is None else transport.get_extra_info("socket")
-    for name, value in PROBES.items():
+    for name, value in TCP_KEEPALIVE_OPTIONS.items():
         option = getattr(socket, name, None)
         if peer is not None and option is not None:
             with contextlib.suppress(OSError):
                 peer.setsockopt(socket.IPPROTO_TCP, option, value)
 
 
-class Connection(web.RequestHandler):
+class ServerConnection(web.RequestHandler):
     """One connection. Its attributes have no leading underscore, so that none is aiohttp's by accident."""
 
     def __init__(self, listener: HttpListener) -> None:
@@ -133,32 +133,32 @@ class Connection(web.RequestHandler):
         self.listener = listener
         self.loop_time = asyncio.get_running_loop().time
         """Looking the loop up for each response would cost a system call."""
-        self.wire: asyncio.Transport | None = None
+        self.raw_transport: asyncio.Transport | None = None
         """The transport, which aiohttp forgets when it closes it, though there may be something left to write."""
-        self.client: WaitingClient | None = None
+        self.waiting_client: WaitingClient | None = None
         """Whoever waits at the other end, to be told of the connection's end."""
-        self.other_end = Client(connection=self)
+        self.client_info = ClientInfo(connection=self)
         self.has_spoken = False
-        self.is_answering = False
+        self.fast_path_busy = False
         """Whether the lane has a request, or an answer that its client has not read."""
-        self.lane_head: StraightHead | None = None
+        self.fast_request: FastRequest | None = None
         """That request's, until it is answered."""
         self.turn_waiter: asyncio.Future[None] | None = None
-        self.is_aiohttps = False
+        self.aiohttp_busy = False
         """Whether aiohttp was given something that it has not answered."""
-        self.is_serving = False
+        self.aiohttp_serving = False
         """Whether aiohttp has a request under way."""
-        self.given = b""
+        self.pending_bytes = b""
         """What aiohttp was given and has not begun."""
-        self.is_counted = True
+        self.knows_boundaries = True
         """Whether it is known where in those bytes a request begins; if not, they are the last that came."""
         self.body_left = 0
         """How many bytes are to come of the body that aiohttp has begun."""
         self.fed_s = 0.0
         """When some of them came last."""
-        self.quiet_since_s: float | None = None
+        self.idle_since_s: float | None = None
         """When something was answered last; None before the first."""
-        self.quiet_timer: asyncio.TimerHandle | None = None
+        self.idle_timer: asyncio.TimerHandle | None = None
         self.slow_reader_timer: asyncio.TimerHandle | None = None
         self.on_room: Callable[[], None] | None = None
         """Of a stream: told when its client has read."""
@@ -166,7 +166,7 @@ class Connection(web.RequestHandler):
     @property
     def is_busy(self) -> bool:
         """Whether a request is under way."""
-        return self.lane_head is not None or self.is_serving
+        return self.fast_request is not None or self.aiohttp_serving
 
     @property
     def is_stalled(self) -> bool:
@@ -182,54 +182,54 @@ class Connection(web.RequestHandler):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """The socket is open."""
-        self.wire = cast(asyncio.Transport, transport)
-        self.other_end.transport = transport
-        self.other_end.address = (transport.get_extra_info("peername") or ("",))[0]
+        self.raw_transport = cast(asyncio.Transport, transport)
+        self.client_info.transport = transport
+        self.client_info.address = (transport.get_extra_info("peername") or ("",))[0]
         super().connection_made(transport)
-        self.quiet_timer = asyncio.get_running_loop().call_later(FIRST_REQUEST_S, self.close_if_quiet)
+        self.idle_timer = asyncio.get_running_loop().call_later(FIRST_REQUEST_S, self.close_if_idle)
 
     def connection_lost(self, exc: BaseException | None) -> None:
         """The socket is closed."""
-        if self.quiet_timer is not None:
-            self.quiet_timer.cancel()
-            self.quiet_timer = None
+        if self.idle_timer is not None:
+            self.idle_timer.cancel()
+            self.idle_timer = None
         self.has_read()
         super().connection_lost(exc)
         self.end_turn()
-        if self.client is not None:
-            self.client.gone()
+        if self.waiting_client is not None:
+            self.waiting_client.gone()
 
     def data_received(self, data: bytes) -> None:
         """Some bytes came; none where aiohttp looks again at what it has."""
         if data:
             if not self.has_spoken:
                 self.meet()
-            if not (self.is_aiohttps or self.is_answering) and self.transport is not None:
-                request = self.listener.heads.request(data)
+            if not (self.aiohttp_busy or self.fast_path_busy) and self.transport is not None:
+                request = self.listener.header_cache.parse(data)
                 if request is not None:
-                    self.is_answering = True
-                    self.lane_head = request[0]
-                    self.listener.answers.begin(*request, self.other_end, self.answered)
+                    self.fast_path_busy = True
+                    self.fast_request = request[0]
+                    self.listener.dispatcher.dispatch_fast(*request, self.client_info, self.answered)
                     return
             self.note_given(data)
         super().data_received(data)
-        if self.client is not None and self.client.waits:
+        if self.waiting_client is not None and self.waiting_client.waits:
             self.close_if_deaf()
 
     def meet(self) -> None:
         """The client's first bytes have come, so a handshake is over, and its certificate known."""
         self.has_spoken = True
-        shown = self.wire and self.wire.get_extra_info("peercert")
+        shown = self.raw_transport and self.raw_transport.get_extra_info("peercert")
         subject = shown["subject"] if shown else ()
-        self.other_end.certificate = dict(pair for part in subject for pair in part).get("commonName", "")
+        self.client_info.certificate = dict(pair for part in subject for pair in part).get("commonName", "")
 
     def pause_writing(self) -> None:
         """The client reads more slowly than it is answered: what it is sent lies here."""
         super().pause_writing()
-        if self.wire is not None:
-            self.listener.unread.add(self.wire)
+        if self.raw_transport is not None:
+            self.listener.send_buffers.add(self.raw_transport)
             patience_s = SLOW_READER_S if self.on_room is None else NEVER_S
-            self.slow_reader_timer = asyncio.get_running_loop().call_later(patience_s, self.wire.abort)
+            self.slow_reader_timer = asyncio.get_running_loop().call_later(patience_s, self.raw_transport.abort)
 
     def resume_writing(self) -> None:
         """The client has read nearly all."""
@@ -238,7 +238,7 @@ class Connection(web.RequestHandler):
         if self.on_room is not None:
             self.on_room()
 
-    def become_stream(self, on_room: Callable[[], None]) -> None:
+    def start_stream(self, on_room: Callable[[], None]) -> None:
         """It bears a watch, and then ends: it is counted apart, and its client may be slow."""
         self.on_room = on_room
         if self in self.listener.open:
@@ -248,27 +248,27 @@ class Connection(web.RequestHandler):
     def end_stream(self) -> None:
         """Who does not read is not waited for."""
         self.on_room = None
-        if self.wire is not None and self.transport is not None and self.wire.get_write_buffer_size():
-            self.wire.abort()
+        if self.raw_transport is not None and self.transport is not None and self.raw_transport.get_write_buffer_size():
+            self.raw_transport.abort()
 
     def has_read(self) -> None:
         """No more than a little of the answers is left here, or nobody is there to read it."""
-        if self.slow_reader_timer is not None and self.wire is not None:
+        if self.slow_reader_timer is not None and self.raw_transport is not None:
             self.slow_reader_timer.cancel()
             self.slow_reader_timer = None
-            self.listener.unread.discard(self.wire)
-            if self.lane_head is None:
+            self.listener.send_buffers.discard(self.raw_transport)
+            if self.fast_request is None:
                 self.end_turn()
 
-    def close_if_quiet(self) -> None:
+    def close_if_idle(self) -> None:
         """Closes a connection on which nothing was asked for too long; looks again later where that is not yet so."""
         left_s = 0.0
         if self.is_busy:
             left_s = KEEP_ALIVE_S
-        elif self.quiet_since_s is not None:
-            left_s = self.quiet_since_s + KEEP_ALIVE_S - _now_s()
+        elif self.idle_since_s is not None:
+            left_s = self.idle_since_s + KEEP_ALIVE_S - _now_s()
         if left_s > 0:
-            self.quiet_timer = asyncio.get_running_loop().call_later(left_s, self.close_if_quiet)
+            self.idle_timer = asyncio.get_running_loop().call_later(left_s, self.close_if_idle)
         else:
             self.force_close()
 
@@ -280,14 +280,14 @@ class Connection(web.RequestHandler):
 
     # -- the lane ----------------------------------------------------------------------------------------------------
 
-    def answered(self, answer: Answer) -> None:
+    def answered(self, answer: Response) -> None:
         """The answer to the lane's request: it goes out, if the client is still there."""
-        head = self.lane_head
-        self.lane_head = None
+        head = self.fast_request
+        self.fast_request = None
         if head is None:
             return
         try:
-            wire = answer.wire(head)
+            wire = answer.serialize(head)
         except Exception:
             self.force_close()
             self.end_turn()
@@ -299,7 +299,7 @@ class Connection(web.RequestHandler):
         transport = self.transport
         if transport is not None and not transport.is_closing():
             transport.write(wire)
-            self.quiet_since_s = self.loop_time()
+            self.idle_since_s = self.loop_time()
             if not keep_alive:
                 self.force_close()
         if not self.writing_paused or transport is None:
@@ -307,7 +307,7 @@ class Connection(web.RequestHandler):
 
     def end_turn(self) -> None:
         """The lane has no request any more."""
-        self.is_answering = False
+        self.fast_path_busy = False
         waiter = self.turn_waiter
         self.turn_waiter = None
         if waiter is not None and not waiter.done():
@@ -315,7 +315,7 @@ class Connection(web.RequestHandler):
 
     async def turn(self) -> None:
         """Waits until all that came before is answered. Raises ConnectionResetError where the connection then ends."""
-        if self.is_answering:
+        if self.fast_path_busy:
             self.turn_waiter = asyncio.get_running_loop().create_future()
             await self.turn_waiter
             if self.transport is None:
@@ -325,32 +325,32 @@ class Connection(web.RequestHandler):
 
     def note_given(self, data: bytes) -> None:
         """aiohttp is given these bytes."""
-        self.is_aiohttps = True
+        self.aiohttp_busy = True
         if self.body_left:
             self.fed_s = _now_s()
             size = len(data)
             data = data[self.body_left :]
             self.body_left = max(0, self.body_left - size)
-        self.given = self.given + data if self.is_counted else data
+        self.pending_bytes = self.pending_bytes + data if self.knows_boundaries else data
 
     def begun(self, request: web.BaseRequest) -> None:
         """aiohttp has begun the next request of those that it was given."""
-        self.is_serving = True
-        if self.is_counted:
-            given = self.given
-            size = _size(self.given, request)
+        self.aiohttp_serving = True
+        if self.knows_boundaries:
+            given = self.pending_bytes
+            size = _size(self.pending_bytes, request)
             if size is None:
-                self.is_counted = False
+                self.knows_boundaries = False
                 return
             if size == len(given):
-                self.listener.heads.learn(given, request)
-            self.given, self.body_left, self.fed_s = given[size:], max(0, size - len(given)), _now_s()
+                self.listener.header_cache.learn(given, request)
+            self.pending_bytes, self.body_left, self.fed_s = given[size:], max(0, size - len(given)), _now_s()
 
     def over(self, keep_alive: bool) -> None:
         """The answer to aiohttp's request is written."""
-        self.is_serving = False
-        self.quiet_since_s = _now_s()
-        self.is_aiohttps = bool(self.given or self.body_left) or not (self.is_counted and keep_alive)
+        self.aiohttp_serving = False
+        self.idle_since_s = _now_s()
+        self.aiohttp_busy = bool(self.pending_bytes or self.body_left) or not (self.knows_boundaries and keep_alive)
 
     def handle_error(
         self,
@@ -361,11 +361,11 @@ class Connection(web.RequestHandler):
     ) -> web.StreamResponse:
         """aiohttp's answer to what it could not parse; ours does not echo it."""
         if isinstance(exc, ConnectionError):  # the client has gone: nobody reads it, and nothing went wrong here
-            nothing = Answer(400, "", b"")
+            nothing = Response(400, "", b"")
             nothing.keep_alive = False
             return cast(web.StreamResponse, nothing)
         log.info("not an HTTP request", peer=str(self.peername), reason=reason(exc))
-        answer = self.listener.answers.unparsed(exc, self.given)
+        answer = self.listener.dispatcher.unparsed(exc, self.pending_bytes)
         answer.keep_alive = False
         return cast(web.StreamResponse, answer)
 
@@ -376,44 +376,44 @@ class HttpListener(web.Server):
     def __init__(self, answers: Dispatcher, connections_max: int, sockets_max: int) -> None:
         """sockets_max: of connections and streams together."""
         super().__init__(cast(Any, self._answer))
-        self.answers = answers
+        self.dispatcher = answers
         self._connections_max = connections_max
         self._sockets_max = sockets_max
-        self.heads = KnownHeads()
-        self.unread = Unread()
-        self.open: dict[Connection, None] = {}
+        self.header_cache = HeaderCache()
+        self.send_buffers = SendBufferBudget()
+        self.open: dict[ServerConnection, None] = {}
         """The connections, oldest first."""
-        self.streams: set[Connection] = set()
-        self.opened = self.refused = 0
+        self.streams: set[ServerConnection] = set()
+        self.opened = self.evicted = 0
         """Connections that were ever opened; those that were closed to make room, or found none."""
         self._no_room_until_s = float("-inf")
         self._all_closed: asyncio.Event | None = None
 
-    def __call__(self) -> Connection:
+    def __call__(self) -> ServerConnection:
         """asyncio's protocol factory."""
-        return Connection(self)
+        return ServerConnection(self)
 
     def connection_made(self, handler: web.RequestHandler, transport: asyncio.Transport) -> None:
         """A socket is open."""
         super().connection_made(handler, transport)
-        newcomer = cast(Connection, handler)
+        newcomer = cast(ServerConnection, handler)
         self.open[newcomer] = None
         self.opened += 1
         if len(self.open) > min(self._connections_max, self._sockets_max - len(self.streams)):
-            self.refused += 1
+            self.evicted += 1
             one = self._dispensable(newcomer)
             del self.open[one]  # it ends in the loop's next turn, and others come in this one
             one.force_close()
 
     def connection_lost(self, handler: web.RequestHandler, exc: BaseException | None = None) -> None:
         """A socket is closed."""
-        self.open.pop(cast(Connection, handler), None)
-        self.streams.discard(cast(Connection, handler))
+        self.open.pop(cast(ServerConnection, handler), None)
+        self.streams.discard(cast(ServerConnection, handler))
         if self._all_closed is not None and not self.open:
             self._all_closed.set()
         super().connection_lost(handler, exc)
 
-    def _dispensable(self, newcomer: Connection) -> Connection:
+    def _dispensable(self, newcomer: ServerConnection) -> ServerConnection:
         """Which connection makes room: the first that is idle, which may be a long quiet client; else the first whose
         client does not send what it has announced; else the newcomer."""
         now_s = _now_s()
@@ -423,18 +423,18 @@ class HttpListener(web.Server):
         stalled = (one for one in self.open if one.is_stalled)
         one = next(idle, None) or next(stalled, None)
         if one is None:
-            self._no_room_until_s = now_s + LOOK_AGAIN_S
+            self._no_room_until_s = now_s + EVICTION_RETRY_S
         return one or newcomer
 
     @property
     def expects_request(self) -> bool:
         """Whether somebody has connected, and asked nothing yet."""
-        return any(one.quiet_since_s is None and not one.is_busy for one in self.open)
+        return any(one.idle_since_s is None and not one.is_busy for one in self.open)
 
     def close_idle(self, *, but_newcomers: bool = False) -> None:
         """Closes what is not at work. aiohttp's pre_shutdown would also cut off bodies that are still coming in."""
         for one in list(self.open):
-            if not one.is_busy and not (but_newcomers and one.quiet_since_s is None):
+            if not one.is_busy and not (but_newcomers and one.idle_since_s is None):
                 one.force_close()
 
     async def shutdown(self, timeout: float | None = None) -> None:
@@ -445,11 +445,11 @@ class HttpListener(web.Server):
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._all_closed.wait(), timeout)
 
-    async def _answer(self, request: web.BaseRequest) -> Answer:
-        connection = cast(Connection, request.protocol)
+    async def _answer(self, request: web.BaseRequest) -> Response:
+        connection = cast(ServerConnection, request.protocol)
         connection.begun(request)
         await connection.turn()
-        return await self.answers.answer(request, connection.other_end)
+        return await self.dispatcher.handle(request, connection.client_info)
 
 
 def _size(data: bytes, request: web.BaseRequest) -> int | None:
@@ -479,7 +479,7 @@ UNREAD_BYTES_MAX = 128 * 1024 * 1024
 """Of all connections together: a hundred values of the usual largest size."""
 
 
-class Unread:
+class SendBufferBudget:
     """The connections whose answers did not fit the socket, in the order in which that was.
 
     Each lies in this node's memory until its client has read it. One that reads nothing is cut off after SLOW_READER_S;
@@ -490,7 +490,7 @@ class Unread:
         self._bytes: dict[asyncio.WriteTransport, int] = {}
         self.bytes = 0
         """Of all of them."""
-        self.cut_off = 0
+        self.disconnected = 0
         """Connections that had to make room."""
 
     def add(self, transport: asyncio.WriteTransport) -> None:
@@ -501,7 +501,7 @@ class Unread:
         while self.bytes > UNREAD_BYTES_MAX and len(self._bytes) > 1:
             oldest = next(iter(self._bytes))
             self.discard(oldest)
-            self.cut_off += 1
+            self.disconnected += 1
             oldest.abort()
 
     def discard(self, transport: asyncio.WriteTransport) -> None:

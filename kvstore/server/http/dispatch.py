@@ -35,27 +35,27 @@ from kvstore.server.auth.failed_attempts import Attempts
 from kvstore.server.auth.keyring import ANYBODY, NOBODY
 from kvstore.server.auth.tokens import without_secrets
 from kvstore.server.http import event_source
-from kvstore.server.http.access import Access, Need, ReadTokensFirst, WrongToken
+from kvstore.server.http.access import AccessControl, InvalidToken, Requirement, TokenRefreshNeeded
 from kvstore.server.http.audit import lines_of
-from kvstore.server.http.backend import Backend, ClusterView
-from kvstore.server.http.bodies import Bodies
+from kvstore.server.http.backend import ClusterView, NodeBackend
+from kvstore.server.http.bodies import BodyReader
 from kvstore.server.http.conditions import IDEMPOTENCY_KEY
-from kvstore.server.http.guard import Guard, in_origin_form, problem_of_noise, request_line
-from kvstore.server.http.overload import DETAIL, NODE, VITAL, Overload, TooMuch
-from kvstore.server.http.parameters import Choice, Parameters, timeout_named
+from kvstore.server.http.guard import RequestGuard, problem_of_noise, request_line, to_origin_form
+from kvstore.server.http.overload import NODE, OVERLOADED_DETAIL, VITAL, OverloadController, OverloadRejection
+from kvstore.server.http.parameters import QueryParams, QueryParser, timeout_in_query
 from kvstore.server.http.responses import (
     LARGE_BODY_BYTES,
-    Answer,
-    Head,
+    AnyRequest,
+    FastRequest,
+    PrebuiltResponse,
     Problem,
-    ReadyAnswer,
-    StraightHead,
-    amid_changes,
+    Response,
+    adjust_for_membership_change,
     http_date,
-    in_doubt,
     overloaded,
-    receipt_of_refusal,
-    render,
+    problem_response,
+    rejection_receipt,
+    warn_of_earlier_attempt,
 )
 from kvstore.server.http.value_budget import ValueBudget, release_when_sent
 from kvstore.server.logs import escape_key
@@ -81,22 +81,22 @@ log = structlog.get_logger()
 
 
 @dataclass(frozen=True, slots=True)
-class Service:
+class HttpService:
     """The node behind the routes, and the limits that they keep."""
 
-    backend: Backend
+    backend: NodeBackend
     locks: ClusterLocks
     view: ClusterView
-    bodies: Bodies
-    overload: Overload
+    bodies: BodyReader
+    overload: OverloadController
     metrics: Metrics
-    parameters: Mapping[str, Parameters]
+    query_parsers: Mapping[str, QueryParser]
     value_bytes_max: int
     wall_ms: Callable[[], int]
     """Unix time in milliseconds, for Date, and for the age of weak reads."""
     scheme: str
     """http or https."""
-    access: Access | None
+    access: AccessControl | None
     """None: authentication is off."""
     audit: AuditLog | None
     tasks: Tasks
@@ -104,76 +104,76 @@ class Service:
 
 
 @dataclass(slots=True)
-class Client:
+class ClientInfo:
     """Who is at the other end of a connection."""
 
     address: str = ""
     certificate: str = ""
     """The name in the one that he has shown."""
-    turns: dict[bytes, int] = field(default_factory=dict)
+    queue_tickets: dict[bytes, int] = field(default_factory=dict)
     """Of the keys at which another wrote before he did, what he was told for his next try."""
     transport: asyncio.BaseTransport | None = None
     connection: asyncio.BaseProtocol | None = None
 
 
-class Onlooker(Protocol):
+class RequestObserver(Protocol):
     """Tells where the time of requests went; see slow.py."""
 
     from_s: float
     """A request that took less is of no interest to it."""
 
-    def over(self, visit: RequestContext, answer: Answer) -> None:
+    def over(self, visit: RequestContext, answer: Response) -> None:
         """One has taken that long."""
 
-    async def traced(self, visit: RequestContext, answer: Answer) -> Answer:
+    async def traced(self, visit: RequestContext, answer: Response) -> Response:
         """The answer to one that asks for its story."""
 
 
 # -- routes ------------------------------------------------------------------------------------------------------------
 
-Check = Callable[[CIMultiDictProxy[str]], None]
+HeaderCheck = Callable[[CIMultiDictProxy[str]], None]
 
 
 @dataclass(frozen=True, slots=True)
 class Route:
     """What one method of a path leads to."""
 
-    serve: Callable[[RequestContext], Awaitable[Answer | None]]
+    serve: Callable[[RequestContext], Awaitable[Response | None]]
     """None: the answer follows by Visit.tell() or respond()."""
-    needs: Need
+    requires: Requirement
     """Of who asks, where authentication is on; see access.py."""
     kind: str
     """Among which requests it counts when there is too much to do; see overload.py."""
-    parameters: Parameters
-    name_of: Callable[[str], Any] | None = None
+    query_parser: QueryParser
+    parse_name: Callable[[str], Any] | None = None
     """What the rest of the path names, where it names anything. Raises Problem."""
-    check: Check | None = None
+    check_headers: HeaderCheck | None = None
     """Raises Problem for headers that it can't do with."""
-    begin: Callable[[RequestContext, bytes], None] | None = None
+    serve_fast: Callable[[RequestContext, bytes], None] | None = None
     """The same without a task, for the plain requests of the quick lane: given the body, it tells the visit."""
-    replay: Callable[[RequestContext, KvstoreError], Awaitable[Answer]] | None = None
+    replay: Callable[[RequestContext, KvstoreError], Awaitable[Response]] | None = None
     """Returns the recorded response to a refused request with an Idempotency-Key, or raises; see replays.py."""
 
 
-ByMethod = Mapping[str, Route]
+RoutesByMethod = Mapping[str, Route]
 
 
 @dataclass(frozen=True, slots=True)
-class Routes:
+class RouteTable:
     """All that is served. There is no router: keys are nearly all of the traffic."""
 
-    named: Mapping[str, ByMethod]
+    by_prefix: Mapping[str, RoutesByMethod]
     """By what comes before a key or name, keys first."""
-    pages: Mapping[str, ByMethod]
+    by_path: Mapping[str, RoutesByMethod]
     """By path."""
 
-    def find(self, path: str) -> tuple[ByMethod, str]:
+    def find(self, path: str) -> tuple[RoutesByMethod, str]:
         """What may be done with a path, nothing where nothing is served; and the key or name in it, as it stands
         there."""
-        for prefix, by_method in self.named.items():
+        for prefix, by_method in self.by_prefix.items():
             if path.startswith(prefix):
                 return by_method, path[len(prefix) :]
-        return self.pages.get(path, {}), ""
+        return self.by_path.get(path, {}), ""
 
 
 # -- one after the other -----------------------------------------------------------------------------------------------
@@ -182,7 +182,7 @@ class Routes:
 class Dispatcher:
     """Answers requests."""
 
-    def __init__(self, service: Service, guard: Guard, routes: Routes, log_requests: bool) -> None:
+    def __init__(self, service: HttpService, guard: RequestGuard, routes: RouteTable, log_requests: bool) -> None:
         self.service = service
         self._guard = guard
         self._routes = routes
@@ -203,18 +203,18 @@ class Dispatcher:
         self._lines_ms = -1
         self._time_lines = ""
         self._idle = asyncio.Event()
-        self.onlooker: Onlooker | None = None
+        self.onlooker: RequestObserver | None = None
         self.in_flight = 0
         self.draining = False
         """Whether the node stops: every answer says so, and closes its connection."""
         self.wanted_s = float("-inf")
         """When it last answered, while draining, somebody who did not only watch it."""
 
-    def enter(self, visit: RequestContext, request: Head) -> Route:
+    def admit(self, visit: RequestContext, request: AnyRequest) -> Route:
         """What every request has to pass, whichever way it came, in this order: the guard (framing, host, origin), a
         route that is there, a method that it has, the right that it needs, no unfinished restore if it is for data,
         room for one more of its kind, headers, a name and parameters that the route can do with, and time enough.
-        Raises Problem, TooMuch or ReadTokensFirst.
+        Raises Problem, OverloadRejection or TokenRefreshNeeded.
         """
         self._guard.check(request)
         path, _, query = request.raw_path.partition("?")
@@ -227,29 +227,33 @@ class Dispatcher:
             self._access.check(visit, route, name)
         if self._view.is_restore_unfinished and route.kind not in (NODE, VITAL):
             raise Problem("restore-unfinished", f"Nothing was done: {UNFINISHED}.")
-        admission = visit.admission = self._overload.let_in(route.kind, self.in_flight, visit.started_s)
+        admission = visit.admission = self._overload.admit(route.kind, self.in_flight, visit.started_s)
         visit.route = route
-        if route.check is not None:
-            route.check(request.headers)
-        if route.name_of is not None:
-            visit.name = route.name_of(name)
-        choice = visit.choice = route.parameters.parse(query, self._view.topology.n)
+        if route.check_headers is not None:
+            route.check_headers(request.headers)
+        if route.parse_name is not None:
+            visit.name = route.parse_name(name)
+        choice = visit.params = route.query_parser.parse(query, self._view.topology.n)
         if admission is not None and admission.in_flight >= FEW:
             self._overload.check_deadline(admission, choice)
-        if route.parameters.has_level:
+        if route.query_parser.has_level:
             visit.level = choice.level
         return route
 
-    def begin(self, head: StraightHead, body: bytes, client: Client, on_answer: Callable[[Answer], None]) -> None:
+    def dispatch_fast(
+        self, head: FastRequest, body: bytes, client: ClientInfo, on_answer: Callable[[Response], None]
+    ) -> None:
         """Answers a plain request that is all here; on_answer follows once, maybe before this returns."""
-        refused = head.parsed.get(head.method)
+        refused = head.parse_cache.get(head.method)
         if refused is not None and head.raw_path.startswith(KEYS) and self._refuse_again(refused, head, on_answer):
             return
-        self._begin(RequestContext(self, head, head.parsed, client, on_answer), body)
+        self._begin(RequestContext(self, head, head.parse_cache, client, on_answer), body)
 
-    def begin_call(self, head: StraightHead, body: bytes, client: Client, on_answer: Callable[[Answer], None]) -> None:
+    def dispatch_call(
+        self, head: FastRequest, body: bytes, client: ClientInfo, on_answer: Callable[[Response], None]
+    ) -> None:
         """Answer one call of a shared request (calls.py). Its response is always an ordinary Answer."""
-        visit = RequestContext(self, head, head.parsed, client, on_answer)
+        visit = RequestContext(self, head, head.parse_cache, client, on_answer)
         visit.is_call = True
         self._begin(visit, body)
 
@@ -257,25 +261,25 @@ class Dispatcher:
         if reading is not None:
             visit.has_read_tokens = reading.result()
         try:
-            route = self.enter(visit, visit.head)
+            route = self.admit(visit, visit.request)
             visit.begin()
-            if route.begin is None:
+            if route.serve_fast is None:
                 visit.body = body
-                visit.follow(route.serve(visit))
+                visit.run_in_task(route.serve(visit))
             else:
-                route.begin(visit, body)
-        except ReadTokensFirst as first:
+                route.serve_fast(visit, body)
+        except TokenRefreshNeeded as first:
             first.reading.add_done_callback(partial(self._begin, visit, body))
         except Exception as fault:
             if visit.may_replay(fault):
                 visit.body = body
-                visit.follow(visit.replay(fault))
+                visit.run_in_task(visit.replay(fault))
             else:
                 self._turn_away(visit, fault)
 
-    async def answer(self, request: web.BaseRequest, client: Client) -> Answer:
+    async def handle(self, request: web.BaseRequest, client: ClientInfo) -> Response:
         """The answer to any request; never raises for what a client sent."""
-        answered: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
+        answered: asyncio.Future[Response] = asyncio.get_running_loop().create_future()
         visit = RequestContext(
             self, request, {}, client, lambda answer: None if answered.done() else answered.set_result(answer)
         )
@@ -295,14 +299,14 @@ class Dispatcher:
 
     async def _serve(self, visit: RequestContext, request: web.BaseRequest) -> None:
         try:
-            visit.head = request = in_origin_form(request, self.service.scheme)
-            route = self.enter(visit, request)
+            visit.request = request = to_origin_form(request, self.service.scheme)
+            route = self.admit(visit, request)
             if request.content.is_eof():
                 visit.begin()
             answer = await route.serve(visit)
             if answer is not None:
-                visit.tell(answer)
-        except ReadTokensFirst as first:
+                visit.send(answer)
+        except TokenRefreshNeeded as first:
             visit.has_read_tokens = await first.reading
             await self._serve(visit, request)
         except Exception as fault:
@@ -315,60 +319,60 @@ class Dispatcher:
 
     async def _replay(self, visit: RequestContext, request: web.BaseRequest, refusal: KvstoreError) -> None:
         try:
-            visit.tell(await visit.replay(refusal))
+            visit.send(await visit.replay(refusal))
         except Exception as fault:
             if isinstance(fault, ConnectionError) and request.transport is None:
                 raise
             self._turn_away(visit, fault)
 
     def _turn_away(self, visit: RequestContext, fault: Exception) -> None:
-        if isinstance(fault, TooMuch):
+        if isinstance(fault, OverloadRejection):
             self._refuse(fault, visit)
-        elif isinstance(fault, WrongToken):
+        elif isinstance(fault, InvalidToken):
             self._slow_down(visit, fault)
         else:
-            visit.tell(visit.failed(fault))
+            visit.send(visit.error_response(fault))
 
-    def _slow_down(self, visit: RequestContext, refusal: WrongToken) -> None:
+    def _slow_down(self, visit: RequestContext, refusal: InvalidToken) -> None:
         address = visit.client.address
         delay_s = self._attempts.failed(address, self.clock())
         if delay_s:
             asyncio.get_running_loop().call_later(delay_s, self._attempts.answered, address)
-            self._hold(visit, visit.failed(refusal), delay_s)
+            self._hold(visit, visit.error_response(refusal), delay_s)
         else:
-            visit.tell(visit.failed(refusal.one_too_many() if delay_s is None else refusal))
+            visit.send(visit.error_response(refusal.one_too_many() if delay_s is None else refusal))
 
     # -- where there is too much to do -------------------------------------------------------------------------------
 
-    def _refuse(self, refusal: TooMuch, visit: RequestContext) -> None:
+    def _refuse(self, refusal: OverloadRejection, visit: RequestContext) -> None:
         """What is said may be held for a moment; of a time that the request names, not much."""
-        head = visit.head
+        head = visit.request
         path, _, query = head.raw_path.partition("?")
-        receipt = receipt_of_refusal(self._view, "") if path.startswith(RECEIPTED) else ""
+        receipt = rejection_receipt(self._view, "") if path.startswith(RECEIPTED) else ""
         if visit.may_be_unannounced_retry:
-            answer = visit.failed(overloaded(DETAIL, max(1.0, refusal.wait_s)))
+            answer = visit.error_response(overloaded(OVERLOADED_DETAIL, max(1.0, refusal.wait_s)))
         else:
-            answer = refusal.answer(head.method, receipt, visit.request_id)
-        hold_s = self._overload.holding.refused(visit.started_s)
+            answer = refusal.response(head.method, receipt, visit.request_id)
+        hold_s = self._overload.rejection_delay.on_rejection(visit.started_s)
         if hold_s and query:
-            hold_s = min(hold_s, HELD_SHARE * timeout_named(query))
+            hold_s = min(hold_s, HELD_SHARE * timeout_in_query(query))
         if hold_s and visit.is_all_here:  # a body that is still coming would lie in memory meanwhile
             self._hold(visit, answer, hold_s)
             return
-        visit.tell(answer)
-        if isinstance(head, StraightHead):
+        visit.send(answer)
+        if isinstance(head, FastRequest):
             self._remember(refusal, answer, visit, head)
 
-    def _hold(self, visit: RequestContext, answer: Answer, hold_s: float) -> None:
-        self._overload.holding.held += 1
+    def _hold(self, visit: RequestContext, answer: Response, hold_s: float) -> None:
+        self._overload.rejection_delay.delayed_count += 1
         visit.has_waited = True
         asyncio.get_running_loop().call_later(hold_s, self._answer_held, visit, answer)
 
-    def _answer_held(self, visit: RequestContext, answer: Answer) -> None:
-        self._overload.holding.held -= 1
-        visit.tell(answer)
+    def _answer_held(self, visit: RequestContext, answer: Response) -> None:
+        self._overload.rejection_delay.delayed_count -= 1
+        visit.send(answer)
 
-    def _remember(self, refusal: TooMuch, answer: Answer, visit: RequestContext, head: StraightHead) -> None:
+    def _remember(self, refusal: OverloadRejection, answer: Response, visit: RequestContext, head: FastRequest) -> None:
         """Of refusals there are the most when there is least time for them. Who has sent these very lines is told the
         same for a moment, while those of his kind are too many."""
         is_noted = self._log_requests or self._audit is not None
@@ -376,20 +380,20 @@ class Dispatcher:
             return
         if IDEMPOTENCY_KEY in head.headers or not head.raw_path.startswith(KEYS):
             return  # Other routes and other idempotency keys share `parsed`, and must not get this response.
-        parts = answer.wire(head).split(visit.request_id.encode())
-        head.parsed[head.method] = _Refused(refusal.admission, parts, visit.started_s + SAME_S)
+        parts = answer.serialize(head).split(visit.request_id.encode())
+        head.parse_cache[head.method] = _Refused(refusal.admission, parts, visit.started_s + SAME_S)
 
-    def _refuse_again(self, refused: _Refused, head: StraightHead, on_answer: Callable[[Answer], None]) -> bool:
+    def _refuse_again(self, refused: _Refused, head: FastRequest, on_answer: Callable[[Response], None]) -> bool:
         now_s = self.clock()
-        if now_s > refused.until_s or self.draining or not self._overload.refuses_again(refused.admission, now_s):
+        if now_s > refused.until_s or self.draining or not self._overload.rejects_again(refused.admission, now_s):
             return False
         self._metrics.count_request(head.method, "", OVERLOADED, 0.0)
-        on_answer(ReadyAnswer(self.next_id().encode().join(refused.parts)))
+        on_answer(PrebuiltResponse(self.next_request_id().encode().join(refused.parts)))
         return True
 
     # -- answers -----------------------------------------------------------------------------------------------------
 
-    def unparsed(self, fault: BaseException | None, data: bytes) -> Answer:
+    def unparsed(self, fault: BaseException | None, data: bytes) -> Response:
         """The answer to what is no request at all. `data` is what came last."""
         line = request_line(fault, data)
         problem = problem_of_noise(fault)
@@ -397,20 +401,20 @@ class Dispatcher:
             by_method, _ = self._routes.find(line.path.partition("?")[0])
             problem = _wrong_method(line.method, by_method) if by_method else _nothing_there()
             problem.close = True
-        request_id = self.next_id()
+        request_id = self.next_request_id()
         answer = self.render(problem, line.method, line.path, request_id)
-        answer.common = self._common(request_id)
+        answer.common_headers = self._common(request_id)
         self._metrics.count_request("none", "", answer.status, 0.0)
         return answer
 
-    def render(self, problem: Problem, method: str, path: str, request_id: str, level: str = "") -> Answer:
+    def render(self, problem: Problem, method: str, path: str, request_id: str, level: str = "") -> Response:
         """The problem as an answer."""
-        problem = amid_changes(problem, self._view)
-        if not problem.told and path.startswith(RECEIPTED):
-            problem.told = receipt_of_refusal(self._view, level)
-        return render(problem, method, request_id)
+        problem = adjust_for_membership_change(problem, self._view)
+        if not problem.receipt and path.startswith(RECEIPTED):
+            problem.receipt = rejection_receipt(self._view, level)
+        return problem_response(problem, method, request_id)
 
-    def over(self, visit: RequestContext, answer: Answer | None) -> None:
+    def over(self, visit: RequestContext, answer: Response | None) -> None:
         """A request is over. None: its client has gone."""
         self.in_flight -= 1
         self.bodies.bytes_in_flight -= visit.body_bytes
@@ -420,15 +424,15 @@ class Dispatcher:
             self._audit.write(lines_of(visit, self._routes, answer))
         if answer is None:
             return
-        head = visit.head
-        answer.common = self._common(visit.request_id)
+        head = visit.request
+        answer.common_headers = self._common(visit.request_id)
         if visit.session is not None:
-            answer.common += f"{sessions.HEADER}: {visit.session}\r\n"
+            answer.common_headers += f"{sessions.HEADER}: {visit.session}\r\n"
         if answer.status != OVERLOADED:
-            self._overload.holding.answered()
+            self._overload.rejection_delay.on_response()
         if self.draining:
             answer.keep_alive = False
-            answer.common += "KV-Stopping: true\r\n"
+            answer.common_headers += "KV-Stopping: true\r\n"
             if visit.admission is not None:
                 self.wanted_s = self.clock()
         visit.over_s = self.clock()
@@ -437,7 +441,9 @@ class Dispatcher:
         if self.onlooker is not None and took_s >= self.onlooker.from_s:
             safely(self.onlooker.over, visit, answer)
         if self._log_requests:
-            log.debug("request", method=head.method, path=shown_path(head), status=answer.status, id=visit.request_id)
+            log.debug(
+                "request", method=head.method, path=loggable_path(head), status=answer.status, id=visit.request_id
+            )
 
     def _common(self, request_id: str) -> str:
         """Return the header lines that every response has. Those with a time are made once per millisecond."""
@@ -449,12 +455,12 @@ class Dispatcher:
             self._time_lines = f"Server: kvstore/{VERSION}\r\nDate: {http_date(wall_ms // 1000)}\r\n{time_line}"
         return f"X-Request-Id: {request_id}\r\n{self._time_lines}"
 
-    def next_id(self) -> str:
+    def next_request_id(self) -> str:
         """For a request whose client has given it none."""
         self._ids += 1
         return f"{self._id_prefix}-{self._ids:012x}"
 
-    async def drained(self) -> None:
+    async def drain(self) -> None:
         """Waits until no request is under way; from now on every answer closes its connection."""
         self.draining = True
         while self.in_flight:
@@ -475,38 +481,64 @@ class RequestContext:
     """One request while it is under way, and among those of its kind: from when all of it is here, for a slow client is
     nobody's load."""
 
-    __slots__ = ("_began_s", "_dispatcher", "_on_answer", "_reservation", "admission", "body", "body_bytes", "caller",
-                 "choice", "client", "deeds", "has_read_tokens", "has_record", "has_waited", "head", "is_call",
-                 "is_compared", "is_replay_only", "keys", "level", "name",
-                 "over_s", "parsed", "query", "request_id", "route", "session", "started_s")  # fmt: skip
+    __slots__ = (
+        "_began_s",
+        "_dispatcher",
+        "_on_answer",
+        "_reservation",
+        "admission",
+        "audit_entries",
+        "body",
+        "body_bytes",
+        "caller",
+        "client",
+        "has_idempotency_record",
+        "has_read_tokens",
+        "has_waited",
+        "is_call",
+        "is_fingerprint_compared",
+        "is_replay_only",
+        "level",
+        "name",
+        "over_s",
+        "params",
+        "parse_cache",
+        "query",
+        "request",
+        "request_id",
+        "route",
+        "session",
+        "started_s",
+        "traced_keys",
+    )  # fmt: skip
 
     name: Any
     """The key or name in the path; see Route.name_of."""
-    choice: Choice
+    params: QueryParams
     """What the query chose."""
 
     def __init__(
         self,
         dispatcher: Dispatcher,
-        head: Head,
+        head: AnyRequest,
         parsed: dict[Any, Any],
-        client: Client,
-        on_answer: Callable[[Answer], None],
+        client: ClientInfo,
+        on_answer: Callable[[Response], None],
     ) -> None:
-        """parsed: what was made of these headers before; see StraightHead."""
+        """parsed: what was made of these headers before; see FastRequest."""
         self._dispatcher = dispatcher
-        self.head = head
-        self.parsed = parsed
+        self.request = head
+        self.parse_cache = parsed
         self.client = client
         self.caller = dispatcher.stranger
         self.query = ""
         self.has_read_tokens: bool | None = None
         """Whether the reading of the tokens succeeded for which it has waited."""
-        self.deeds: Iterable[dict[str, object]] = ()
+        self.audit_entries: Iterable[dict[str, object]] = ()
         """For the audit log: what its body asked for."""
-        self.keys: Iterable[bytes] = ()
+        self.traced_keys: Iterable[bytes] = ()
         """For its story: those that it works on beside what its head names. Read once it is over, if at all."""
-        self._on_answer: Callable[[Answer], None] | None = on_answer
+        self._on_answer: Callable[[Response], None] | None = on_answer
         self._reservation: Reservation | None = None
         self.route: Route | None = None
         """Once it was let in."""
@@ -521,17 +553,17 @@ class RequestContext:
         """In memory."""
         self.body: bytes | None = None
         """Where it was read before its route asks for it."""
-        self.is_replay_only = self.has_record = self.is_compared = False
+        self.is_replay_only = self.has_idempotency_record = self.is_fingerprint_compared = False
         """Whether it may only be replayed; whether it has an idempotency record; whether that was compared."""
         self.is_call = False
         """True for a call of a shared request, which has no connection of its own."""
         self.session: sessions.Versions | None = None
         given = head.headers.get(REQUEST_ID)
-        self.request_id = given if given is not None and _SANE_ID.fullmatch(given) else dispatcher.next_id()
+        self.request_id = given if given is not None and _SANE_ID.fullmatch(given) else dispatcher.next_request_id()
         dispatcher.in_flight += 1
 
     @property
-    def service(self) -> Service:
+    def service(self) -> HttpService:
         """What stands behind all routes."""
         return self._dispatcher.service
 
@@ -541,14 +573,14 @@ class RequestContext:
         return VALUE_BYTES_MAX_MAX if self.is_replay_only else self.service.value_bytes_max
 
     @property
-    def request(self) -> web.BaseRequest:
+    def aiohttp_request(self) -> web.BaseRequest:
         """aiohttp's, for those who have a task."""
-        return cast(web.BaseRequest, self.head)
+        return cast(web.BaseRequest, self.request)
 
     @property
     def is_all_here(self) -> bool:
         """Whether all of it has come."""
-        return isinstance(self.head, StraightHead) or self.request.content.is_eof()
+        return isinstance(self.request, FastRequest) or self.aiohttp_request.content.is_eof()
 
     @property
     def at_door_s(self) -> float:
@@ -557,38 +589,38 @@ class RequestContext:
             return 0.0
         return (self.over_s if self._began_s is None else self._began_s) - self.started_s
 
-    def dispatch(self, head: StraightHead, body: bytes, on_answer: Callable[[Answer], None]) -> None:
+    def dispatch_call(self, head: FastRequest, body: bytes, on_answer: Callable[[Response], None]) -> None:
         """Run a call that this request contains, as a request of the same client."""
-        self._dispatcher.begin_call(head, body, self.client, on_answer)
+        self._dispatcher.dispatch_call(head, body, self.client, on_answer)
 
-    def confirm_caller(self) -> None:
+    def reauthenticate(self) -> None:
         """After a wait, in which his token may have been revoked. Raises Problem."""
         if (access := self.service.access) is not None:
-            access.identify(self)
+            access.authenticate(self)
 
     # -- its body ----------------------------------------------------------------------------------------------------
 
-    async def read(self, limit: int) -> bytes:
+    async def read_body(self, limit: int) -> bytes:
         """The whole body, of at most `limit` bytes. Raises Problem too-large, slow-body, overloaded, bad-request."""
         if self.body is not None:
-            if isinstance(self.head, StraightHead) and not self.body_bytes:
-                self.body_bytes = self._dispatcher.bodies.take(self.body, limit)
+            if isinstance(self.request, FastRequest) and not self.body_bytes:
+                self.body_bytes = self._dispatcher.bodies.account_for(self.body, limit)
             return self.body
-        body = await self._dispatcher.bodies.read(self.request, limit)
+        body = await self._dispatcher.bodies.read(self.aiohttp_request, limit)
         self.body_bytes = len(body)
-        if IDEMPOTENCY_KEY in self.head.headers:
-            if self.is_replay_only and len(body) != self.request.content.total_bytes:
+        if IDEMPOTENCY_KEY in self.request.headers:
+            if self.is_replay_only and len(body) != self.aiohttp_request.content.total_bytes:
                 raise Problem("bad-request", "A part of the body was discarded when the request was refused.")
             self.body = body
         if self._began_s is None:
-            self.confirm_caller()
+            self.reauthenticate()
             self.begin()
         return body
 
     async def read_json(self, limit: int, parse: Callable[[bytes], T]) -> T:
         """What the body says; it is out of memory again before anything is waited for. Raises Problem."""
         try:
-            return parse(await self.read(limit))
+            return parse(await self.read_body(limit))
         finally:
             self._dispatcher.bodies.bytes_in_flight -= self.body_bytes
             self.body_bytes = 0
@@ -601,7 +633,7 @@ class RequestContext:
             self._began_s = self._dispatcher.clock()
             self.admission.begin()
 
-    def hold(self, reservation: Reservation | None) -> None:
+    def hold_reservation(self, reservation: Reservation | None) -> None:
         """Keep this part of the value budget until the request ends, and release the part that it held before."""
         if self._reservation is not None:
             self._reservation.release()
@@ -609,15 +641,15 @@ class RequestContext:
         if reservation is not None and self._on_answer is None:
             reservation.release()
 
-    def respond(self, make: Callable[..., Answer], *arguments: object) -> None:
+    def build_and_send(self, make: Callable[..., Response], *arguments: object) -> None:
         """What came of it: a function that makes the answer, or raises Problem, and its arguments."""
         try:
             answer = make(*arguments)
         except Exception as fault:
-            answer = self.failed(fault)
-        self.tell(answer)
+            answer = self.error_response(fault)
+        self.send(answer)
 
-    def follow(self, work: Awaitable[Answer | None]) -> None:
+    def run_in_task(self, work: Awaitable[Response | None]) -> None:
         """Answers with what that gives or raises: for who has no task, and needs one after all.
 
         Work that returns None sends the response itself.
@@ -626,14 +658,14 @@ class RequestContext:
         async def answer() -> None:
             try:
                 if (result := await work) is not None:
-                    self.tell(result)
+                    self.send(result)
             except Exception as fault:
                 if isinstance(fault, ConnectionError) and self._is_disconnected:
                     self._drop()
                 elif self.may_replay(fault):
-                    self.follow(self.replay(fault))
+                    self.run_in_task(self.replay(fault))
                 else:
-                    self.tell(self.failed(fault))
+                    self.send(self.error_response(fault))
 
         self.service.tasks.spawn(answer(), "answer a request")
 
@@ -645,11 +677,11 @@ class RequestContext:
         """End a request whose client has gone. Its connection or shared request still needs a response to finish."""
         if (on_answer := self._on_answer) is not None:
             self.end(None)
-            on_answer(Answer(HTTPStatus.BAD_REQUEST, "", b""))
+            on_answer(Response(HTTPStatus.BAD_REQUEST, "", b""))
 
     @property
     def _has_request_id(self) -> bool:
-        return self.head.headers.get(IDEMPOTENCY_KEY, "").lstrip('"').startswith(request_ids.PREFIX)
+        return self.request.headers.get(IDEMPOTENCY_KEY, "").lstrip('"').startswith(request_ids.PREFIX)
 
     @property
     def may_be_unannounced_retry(self) -> bool:
@@ -658,9 +690,9 @@ class RequestContext:
         A client library makes that promise with `idempotency=logged`. Any other caller has the id from a write with an
         unknown outcome, so a refusal that does not come from the key's request log must not say "not applied".
         """
-        if not self._has_request_id or self.head.method in ("GET", "HEAD", "OPTIONS"):
+        if not self._has_request_id or self.request.method in ("GET", "HEAD", "OPTIONS"):
             return False
-        return f"idempotency={request_ids.LOGGED}" not in self.head.raw_path.partition("?")[2].split("&")
+        return f"idempotency={request_ids.LOGGED}" not in self.request.raw_path.partition("?")[2].split("&")
 
     def may_replay(self, fault: Exception) -> TypeGuard[KvstoreError]:
         """Return whether the fault is a refusal that an idempotency record could overrule."""
@@ -668,24 +700,24 @@ class RequestContext:
             return False
         if self._has_request_id:
             return False  # Its result is in the key's request log, which only a proposal can read reliably.
-        is_refusal = isinstance(fault, KvstoreError) and not isinstance(fault, WrongToken)
-        return is_refusal and IDEMPOTENCY_KEY in self.head.headers and self.head.method not in ("GET", "HEAD")
+        is_refusal = isinstance(fault, KvstoreError) and not isinstance(fault, InvalidToken)
+        return is_refusal and IDEMPOTENCY_KEY in self.request.headers and self.request.method not in ("GET", "HEAD")
 
-    def replay(self, refusal: KvstoreError) -> Awaitable[Answer]:
+    def replay(self, refusal: KvstoreError) -> Awaitable[Response]:
         """Return the response that is recorded for this request, or raise the refusal."""
         assert self.route is not None
         assert self.route.replay is not None
         self.is_replay_only = True
         return self.route.replay(self, refusal)
 
-    def tell(self, answer: Answer) -> None:
+    def send(self, answer: Response) -> None:
         """The answer."""
         on_answer = self._on_answer
         if on_answer is not None:  # else a fault came behind the answer, and is in the log, or the client has gone
             self.end(answer)
             on_answer(answer)
 
-    def end(self, answer: Answer | None) -> None:
+    def end(self, answer: Response | None) -> None:
         """It is over. None: its client has gone."""
         if self._on_answer is None:
             return
@@ -702,26 +734,30 @@ class RequestContext:
             self.admission.end(took_s, has_run and status < 500, has_run and status == TIME_IS_UP)
         self._dispatcher.over(self, answer)
 
-    def failed(self, fault: Exception) -> Answer:
+    def error_response(self, fault: Exception) -> Response:
         """The answer where something went wrong, on whichever side."""
-        head = self.head
+        head = self.request
         if isinstance(fault, KvstoreError):
-            problem = Problem.of(fault)
+            problem = Problem.from_error(fault)
             fault.__traceback__ = None  # its frames hold the request's values, in a cycle that gc would free much later
         elif isinstance(fault, web.RequestPayloadError):  # chunks that are none, or a body that ended early
             problem = Problem("bad-request", "The request's body can't be read.", close=True)
         else:
             problem = _fault(head, self.request_id)
-        is_final = self.has_record or problem.applied == "unknown" or problem.code == "idempotency-key-reused"
+        is_final = (
+            self.has_idempotency_record
+            or problem.explicit_outcome == "unknown"
+            or problem.code == "idempotency-key-reused"
+        )
         if not is_final and self.may_be_unannounced_retry:
-            problem = in_doubt(problem)
+            problem = warn_of_earlier_attempt(problem)
         if self.route is not None and not self.level and head.raw_path.startswith(RECEIPTED):
-            self.level = self.route.parameters.level_of(self.query)
+            self.level = self.route.query_parser.requested_level(self.query)
         return self._dispatcher.render(problem, head.method, head.raw_path, self.request_id, self.level)
 
 
-def _fault(request: Head, request_id: str) -> Problem:
-    log.exception("request failed", request_id=request_id, method=request.method, path=shown_path(request))
+def _fault(request: AnyRequest, request_id: str) -> Problem:
+    log.exception("request failed", request_id=request_id, method=request.method, path=loggable_path(request))
     reading = request.method in ("GET", "HEAD")
     advice = "Reading again is safe." if reading else "The write may or may not be applied: read before you repeat it."
     detail = f"This node failed. Its log says why, under {request_id}. {advice}"
@@ -738,7 +774,7 @@ def _wrong_method(method: str, known: Collection[str]) -> Problem:
     return Problem("method-not-allowed", detail, headers=f"Allow: {allowed}\r\n")
 
 
-def shown_path(request: Head) -> str:
+def loggable_path(request: AnyRequest) -> str:
     """Its path as it may stand in a log: escaped, and without query or secrets."""
     path = without_secrets(request.raw_path.partition("?")[0])
     path = TOKENS if path.startswith(TOKENS) else path  # what is revoked may be named by its secret

@@ -9,8 +9,8 @@ from __future__ import annotations
 from aiohttp.web import BaseRequest
 
 from kvstore.api.paths import EVENT_STREAM, WATCH
-from kvstore.server.http.guard import shared_with_origin
-from kvstore.server.http.responses import NOSNIFF, Answer
+from kvstore.server.http.guard import cors_headers
+from kvstore.server.http.responses import NOSNIFF, Response
 
 STREAM_HEADERS = (
     f"Content-Type: {EVENT_STREAM}; charset=utf-8\r\nCache-Control: no-store\r\nX-Accel-Buffering: no\r\n{NOSNIFF}"
@@ -27,7 +27,7 @@ def is_event_source(request: BaseRequest) -> bool:
     )
 
 
-def retry_later(request: BaseRequest, refusal: Answer) -> Answer:
+def retry_later(request: BaseRequest, refusal: Response) -> Response:
     """Turn a 503 into a stream that only says when to reconnect, with the problem document as a comment.
 
     The browser fires `open` for this stream, so a page may list its prefix and miss the changes until it reconnects.
@@ -35,7 +35,7 @@ def retry_later(request: BaseRequest, refusal: Answer) -> Answer:
     """
     has_id = request.headers.get("Last-Event-ID") or request.query.get("after")
     body = b": unavailable: %b\nretry: %d\n%b\n" % (refusal.body, RETRY_MS, b"" if has_id else b"id: 0\n")
-    answer = Answer(200, STREAM_HEADERS + shared_with_origin(request), body)
-    answer.common = refusal.common
+    answer = Response(200, STREAM_HEADERS + cors_headers(request), body)
+    answer.common_headers = refusal.common_headers
     answer.keep_alive = False
     return answer

@@ -19,13 +19,13 @@ from aiohttp.web import BaseRequest
 from yarl import URL
 
 from kvstore.api.addresses import parse_host
-from kvstore.server.http.responses import Head, Problem
+from kvstore.server.http.responses import AnyRequest, Problem
 
 REMEMBERED_MAX = 1_024
 """Host headers found good; a cluster is called by a handful of names."""
 
 
-class Guard:
+class RequestGuard:
     """Refuses what is not for this cluster."""
 
     def __init__(
@@ -38,7 +38,7 @@ class Guard:
         self._scheme = scheme
         self._good: set[str] = set()
 
-    def check(self, request: Head) -> None:
+    def check(self, request: AnyRequest) -> None:
         """Raises Problem http-version, bad-request, expectation-failed or forbidden."""
         if request.version not in (HttpVersion11, HttpVersion10):
             raise Problem("http-version", "Send the request as HTTP/1.1.", close=True)
@@ -81,13 +81,13 @@ class Guard:
                 raise Problem("forbidden", f"Pages of {origin!a:.80} may not use this store; see --allowed-hosts.")
 
 
-def shared_with_origin(request: Head) -> str:
+def cors_headers(request: AnyRequest) -> str:
     """The header lines by which a page that the guard has let in may read the answer, too (CORS)."""
     origin = request.headers.get(hdrs.ORIGIN, "")
     return f"Access-Control-Allow-Origin: {origin}\r\nVary: Origin\r\n" if origin and origin.isascii() else ""
 
 
-def in_origin_form(request: BaseRequest, own_scheme: str) -> BaseRequest:
+def to_origin_form(request: BaseRequest, own_scheme: str) -> BaseRequest:
     """The request with the path as its target, where it came with a whole URL; that one's host then is the one that is
     asked for. Raises Problem."""
     target = request.raw_path
@@ -103,7 +103,7 @@ def in_origin_form(request: BaseRequest, own_scheme: str) -> BaseRequest:
     return request.clone(rel_url=URL(path if path.startswith("/") else f"/{path}", encoded=True), headers=headers)
 
 
-def _check_coding(request: Head) -> None:
+def _check_coding(request: AnyRequest) -> None:
     """Of a body that is coded in another way than in chunks, only the sender knows what it means."""
     coding = request.headers[hdrs.TRANSFER_ENCODING]
     if request.version == HttpVersion10:
@@ -113,7 +113,7 @@ def _check_coding(request: Head) -> None:
         raise Problem("bad-request", detail, status=501, close=True)
 
 
-def _check_expectation(request: Head) -> None:
+def _check_expectation(request: AnyRequest) -> None:
     expected = request.headers[hdrs.EXPECT]
     if request.version == HttpVersion11 and expected.lower() != "100-continue":
         raise Problem("expectation-failed", f"Expect: {expected!a:.40} can't be met; leave it out.", close=True)

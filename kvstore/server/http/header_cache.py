@@ -18,16 +18,16 @@ from multidict import CIMultiDictProxy
 from kvstore.api import sessions, shared_calls
 from kvstore.api.paths import CALLS, KEYS
 from kvstore.server.http.conditions import KV_FENCE
-from kvstore.server.http.responses import StraightHead
+from kvstore.server.http.responses import FastRequest
 from kvstore.server.tracing import request_trace
 
 Key = TypeVar("Key")
 Head = TypeVar("Head")
 
-HEADS_MAX = 512
-HEAD_BYTES_MAX = 1_024
+ENTRIES_MAX = 512
+HEADER_BYTES_MAX = 1_024
 """A longer head is not remembered."""
-PARSED_MAX = 64
+PARSE_CACHE_MAX = 64
 """What is remembered with one head, by route and query."""
 _BLANK_LINE = b"\r\n\r\n"
 _REST = rb"[A-Za-z0-9._~!$&'()*+,;=:@%/?-]{0,4000}"
@@ -46,7 +46,7 @@ _CHANGING = re.compile(
 )
 """Headers that have another value each time, of characters that the parser leaves as they are."""
 _NOT_PARSED = frozenset({"content-length", "idempotency-key", "kv-lock-token", "kv-new-token"})
-"""Nothing in `KnownHead.parsed` depends on the values of these headers."""
+"""Nothing in `CachedHeaders.parsed` depends on the values of these headers."""
 _METHODS = {method.encode(): method for method in _PATHS}
 _OUT_OF_THE_ORDINARY = (
     hdrs.TRANSFER_ENCODING,
@@ -59,16 +59,16 @@ _OUT_OF_THE_ORDINARY = (
 """What asks for more than an answer to the bytes that are here."""
 
 
-class KnownHead:
+class CachedHeaders:
     """The lines of a head below its first."""
 
-    __slots__ = ("body_bytes", "headers", "parsed")
+    __slots__ = ("body_bytes", "headers", "parse_cache")
 
     def __init__(self, headers: CIMultiDictProxy[str], body_bytes: int, parsed: dict[Any, Any]) -> None:
         self.headers = headers
         self.body_bytes = body_bytes
-        self.parsed = parsed
-        """See StraightHead."""
+        self.parse_cache = parsed
+        """See FastRequest."""
 
 
 class _Template:
@@ -76,7 +76,7 @@ class _Template:
 
     __slots__ = ("head", "length_at", "names", "shares_parsed")
 
-    def __init__(self, head: KnownHead, names: list[str]) -> None:
+    def __init__(self, head: CachedHeaders, names: list[str]) -> None:
         lowered = [name.lower() for name in names]
         self.head = head
         self.names = names
@@ -84,28 +84,28 @@ class _Template:
         self.shares_parsed = _NOT_PARSED.issuperset(lowered)
 
 
-class KnownHeads:
+class HeaderCache:
     """Those of all connections."""
 
     def __init__(self) -> None:
-        self._known: dict[bytes, KnownHead] = {}
-        self._alike: dict[tuple[bytes, ...], _Template] = {}
+        self._exact: dict[bytes, CachedHeaders] = {}
+        self._templates: dict[tuple[bytes, ...], _Template] = {}
         """By their lines without the values that change."""
 
-    def request(self, data: bytes) -> tuple[StraightHead, bytes] | None:
+    def parse(self, data: bytes) -> tuple[FastRequest, bytes] | None:
         """Head and body of the one request that the bytes are, from the first to the last, if its head is known."""
         line = _KEY_LINE.match(data)
         if line is None:
             return None
         at = line.end() - 2
-        end = data.find(_BLANK_LINE, at, at + HEAD_BYTES_MAX) + 2
-        known = self._known.get(data[at:end]) or self._like(data[at:end])
+        end = data.find(_BLANK_LINE, at, at + HEADER_BYTES_MAX) + 2
+        known = self._exact.get(data[at:end]) or self._like(data[at:end])
         if known is None or len(data) - end - 2 != known.body_bytes:
             return None
-        if len(known.parsed) > PARSED_MAX:
-            known.parsed.clear()
+        if len(known.parse_cache) > PARSE_CACHE_MAX:
+            known.parse_cache.clear()
         method, path = line.groups()
-        head = StraightHead(_METHODS[method], path.decode("ascii"), known.headers, known.parsed)
+        head = FastRequest(_METHODS[method], path.decode("ascii"), known.headers, known.parse_cache)
         return head, data[end + 2 :]
 
     def learn(self, data: bytes, request: web.BaseRequest) -> None:
@@ -115,38 +115,38 @@ class KnownHeads:
         if line is None or not request.keep_alive or any(name in headers for name in _OUT_OF_THE_ORDINARY):
             return
         at = line.end() - 2
-        end = data.find(_BLANK_LINE, at, at + HEAD_BYTES_MAX) + 2
+        end = data.find(_BLANK_LINE, at, at + HEADER_BYTES_MAX) + 2
         if end > at:
-            known = KnownHead(headers, len(data) - end - 2, {})
-            _remember(self._known, data[at:end], known)
+            known = CachedHeaders(headers, len(data) - end - 2, {})
+            _remember(self._exact, data[at:end], known)
             parts = _CHANGING.split(data[at:end])
             del parts[2::3]
             names = [name.decode() for name in parts[1::2]]
             if all(len(headers.getall(name, ())) == 1 for name in names):
-                _remember(self._alike, tuple(parts), _Template(known, names))
+                _remember(self._templates, tuple(parts), _Template(known, names))
 
-    def _like(self, lines: bytes) -> KnownHead | None:
+    def _like(self, lines: bytes) -> CachedHeaders | None:
         """The head with these lines, where one is known that differs in such values only."""
         parts = _CHANGING.split(lines)  # text, name, value, text, name, value, ..., text
         values = parts[2::3]
         del parts[2::3]
-        if (template := self._alike.get(tuple(parts))) is None:
+        if (template := self._templates.get(tuple(parts))) is None:
             return None
         like = template.head
         length = b"0" if template.length_at is None else values[template.length_at]
         if not length.isdigit():
             return None
         if len(values) == 1 and template.length_at is not None:
-            known = KnownHead(like.headers, int(length), like.parsed)
-            _remember(self._known, lines, known)
+            known = CachedHeaders(like.headers, int(length), like.parse_cache)
+            _remember(self._exact, lines, known)
             return known
         headers = like.headers.copy()
         for name, value in zip(template.names, values, strict=True):
             headers[name] = value.decode()
-        return KnownHead(CIMultiDictProxy(headers), int(length), like.parsed if template.shares_parsed else {})
+        return CachedHeaders(CIMultiDictProxy(headers), int(length), like.parse_cache if template.shares_parsed else {})
 
 
 def _remember(heads: dict[Key, Head], key: Key, head: Head) -> None:
-    if len(heads) >= HEADS_MAX:
+    if len(heads) >= ENTRIES_MAX:
         heads.clear()
     heads[key] = head

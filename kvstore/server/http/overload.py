@@ -30,9 +30,9 @@ from functools import lru_cache
 
 from kvstore.cluster.admission.controller import Admission
 from kvstore.cluster.model.consistency import Level
-from kvstore.server.http.bodies import Bodies
-from kvstore.server.http.parameters import Choice
-from kvstore.server.http.responses import Answer, Problem, overloaded, render
+from kvstore.server.http.bodies import BodyReader
+from kvstore.server.http.parameters import QueryParams
+from kvstore.server.http.responses import Problem, Response, overloaded, problem_response
 
 VITAL = "vital"
 """The kind of requests that are never refused."""
@@ -44,14 +44,14 @@ WAITERS_MAX = 10_000
 """Who waits costs its connection and some kilobytes. Beyond this the last in line would wait longer than anyone may."""
 WAITERS_SHARE = 0.75
 """The share of a node's connections that may wait for locks. Were all of them to, no holder could get in to release."""
-DETAIL = (
+OVERLOADED_DETAIL = (
     "More is asked of this node than it can do in good time; nothing was done. Try again after Retry-After, and after "
     "a longer pause each time, or ask another node."
 )
 _ID = b"|request id|"
 
 
-class TooMuch(Exception):
+class OverloadRejection(Exception):
     """There is too much to do for one more request of its kind."""
 
     def __init__(self, wait_s: float = 0.0, admission: Admission | None = None) -> None:
@@ -60,37 +60,37 @@ class TooMuch(Exception):
         self.wait_s = wait_s
         self.admission = admission
 
-    def answer(self, method: str, receipt: str, request_id: str) -> Answer:
+    def response(self, method: str, receipt: str, request_id: str) -> Response:
         """What is told, with this KV-Receipt, if any."""
         answer = _rendered(method, max(1, math.ceil(self.wait_s)), receipt)
-        return Answer(answer.status, answer.headers, answer.body.replace(_ID, request_id.encode("ascii")))
+        return Response(answer.status, answer.headers, answer.body.replace(_ID, request_id.encode("ascii")))
 
 
 @lru_cache(64)
-def _rendered(method: str, wait_s: int, receipt: str) -> Answer:
+def _rendered(method: str, wait_s: int, receipt: str) -> Response:
     """There are the most of these when there is least time for them, so each is rendered once: all that changes is the
     request's id, which needs no escape in JSON."""
-    problem = overloaded(DETAIL, float(wait_s))
-    problem.told = receipt
-    return render(problem, method, _ID.decode())
+    problem = overloaded(OVERLOADED_DETAIL, float(wait_s))
+    problem.receipt = receipt
+    return problem_response(problem, method, _ID.decode())
 
 
-class Overload:
+class OverloadController:
     """Lets requests in, or not."""
 
     def __init__(
         self,
         requests_max: int,
         connections_max: int,
-        bodies: Bodies,
+        bodies: BodyReader,
         opened: Callable[[], int],
     ) -> None:
         """opened: how many connections there ever were."""
         self._requests_max = requests_max
-        self.lag = LoopLag()
+        self.lag = LoopLagMonitor()
         self.reads = Admission(lag_s=self._lag_s)
         self.writes = Admission(
-            lag_s=self._lag_s, bytes_in_flight=lambda: bodies.bytes_in_flight + bodies.bytes_to_come
+            lag_s=self._lag_s, bytes_in_flight=lambda: bodies.bytes_in_flight + bodies.bytes_expected
         )
         bodies.bytes_limit = lambda: self.writes.bytes_limit
         self.locks = Admission(lag_s=self._lag_s)
@@ -102,61 +102,61 @@ class Overload:
             "batch": Admission(target_s=LONG_TARGET_S, lag_s=self._lag_s),
         }
         """What is long for one is short for another."""
-        self.waiters = Waiters(min(WAITERS_MAX, int(connections_max * WAITERS_SHARE)), self.locks)
-        self.beginning_watches = 0
-        self.holding = Holding(opened)
+        self.waiters = LockWaiters(min(WAITERS_MAX, int(connections_max * WAITERS_SHARE)), self.locks)
+        self.starting_watches = 0
+        self.rejection_delay = RejectionDelay(opened)
         self.hot_keys = HotKeys()
-        self.refused = Counter(slow=0, full=0, deadline=0, key=0)
+        self.rejected = Counter(slow=0, full=0, deadline=0, key=0)
         """Requests, by what stood against them."""
 
     def _lag_s(self) -> float:
         return self.lag.lag_s
 
-    def at_work(self, in_flight: int) -> int:
+    def active_requests(self, in_flight: int) -> int:
         """Of so many requests under way, those that don't only wait for a lock or a watch, or with their refusal."""
-        return in_flight - self.waiters.count - self.holding.held - self.beginning_watches
+        return in_flight - self.waiters.count - self.rejection_delay.delayed_count - self.starting_watches
 
-    def let_in(self, kind: str, in_flight: int, now_s: float) -> Admission | None:
-        """Where to count one more request; None where it counts nowhere. in_flight: with it. Raises TooMuch."""
+    def admit(self, kind: str, in_flight: int, now_s: float) -> Admission | None:
+        """Admit a request. Raises OverloadRejection."""
         if kind == VITAL:
             return None
-        if self.at_work(in_flight) > self._requests_max:
-            self.refused["full"] += 1
-            raise TooMuch
+        if self.active_requests(in_flight) > self._requests_max:
+            self.rejected["full"] += 1
+            raise OverloadRejection
         admission = self.kinds.get(kind)
         if admission is None:
             return None
         if admission.is_full(now_s):
-            self.refused["slow"] += 1
-            raise TooMuch(admission.expected_s(), admission)
+            self.rejected["slow"] += 1
+            raise OverloadRejection(admission.expected_s(), admission)
         return admission
 
-    def check_key(self, key: bytes, now_s: float) -> None:
-        """Of a plain write: raises TooMuch where too many wait at its key."""
+    def check_hot_key(self, key: bytes, now_s: float) -> None:
+        """Of a plain write: raises OverloadRejection where too many wait at its key."""
         if wait_s := self.hot_keys.wait_s(key, now_s):
-            self.refused["key"] += 1
-            raise TooMuch(wait_s)
+            self.rejected["key"] += 1
+            raise OverloadRejection(wait_s)
 
-    def check_deadline(self, admission: Admission, choice: Choice) -> None:
-        """Of a strong request for a key: raises TooMuch where it would probably miss it."""
+    def check_deadline(self, admission: Admission, choice: QueryParams) -> None:
+        """Of a strong request for a key: raises OverloadRejection where it would probably miss it."""
         if admission not in (self.reads, self.writes) or choice.level is not Level.STRONG:
             return
-        if not self.is_in_time(admission, choice.timeout_s):
-            raise TooMuch(admission.expected_s())
+        if not self.can_meet_deadline(admission, choice.timeout_s):
+            raise OverloadRejection(admission.expected_s())
 
-    def is_in_time(self, admission: Admission, timeout_s: float, count: int = 1) -> bool:
+    def can_meet_deadline(self, admission: Admission, timeout_s: float, count: int = 1) -> bool:
         """Whether so many strong requests are likely to end in that time; counts them as refused where not."""
         if admission.can_make(timeout_s):
             return True
-        self.refused["deadline"] += count
+        self.rejected["deadline"] += count
         return False
 
-    def refuses_again(self, admission: Admission, now_s: float) -> bool:
+    def rejects_again(self, admission: Admission, now_s: float) -> bool:
         """Whether one more of a kind that was full is refused at once, too; counts it if so."""
-        if self.holding.hold_s or not admission.is_full(now_s):
+        if self.rejection_delay.delay_s or not admission.is_full(now_s):
             return False
-        self.refused["slow"] += 1
-        self.holding.refused(now_s)
+        self.rejected["slow"] += 1
+        self.rejection_delay.on_rejection(now_s)
         return True
 
 
@@ -173,7 +173,7 @@ class HotKeys:
         self._waits: dict[bytes, tuple[float, float]] = {}
         """Until when it is believed, and how long the wait was."""
 
-    def told(self, key: bytes, wait_s: float, timeout_s: float) -> None:
+    def record_rejection(self, key: bytes, wait_s: float, timeout_s: float) -> None:
         """The primary has refused a plain write, for it would have waited so long."""
         if wait_s >= timeout_s:
             return  # too long for this one
@@ -192,7 +192,7 @@ class HotKeys:
         return 0.0
 
 
-class Waiters:
+class LockWaiters:
     """Those who wait for a lock here, and whether one more may."""
 
     def __init__(self, count_max: int, admission: Admission) -> None:
@@ -204,7 +204,7 @@ class Waiters:
         self.count = 0
 
     @contextmanager
-    def place(self) -> Iterator[None]:
+    def waiting(self) -> Iterator[None]:
         """One place to wait, for as long as the block lasts. Raises Problem quorum-unavailable or overloaded."""
         if self.is_stopping:
             detail = "This node is stopping, and nobody can wait here any more; nothing was done. Ask another node."
@@ -224,38 +224,38 @@ class Waiters:
 
 WINDOW_S = 0.1
 """Counts are looked at so often, or once in a hold, where that is longer: those who are held come in waves."""
-WATCH_S = 1.0
-WATCH_AGAIN_S = 0.2
-MANY = 3.0
+OBSERVE_S = 1.0
+OBSERVE_AGAIN_S = 0.2
+TRIAL_RATIO = 3.0
 """So many refusals for each answer, for so long (the shorter time where it has helped), and it is tried. Twice the load
 makes two, or four where its clients share the machine with the nodes."""
-SHARE = 2.0
+TARGET_RATIO = 2.0
 """So many are left for each answer where holding helps."""
-FREE_PER_S = 500.0
+HARMLESS_PER_S = 500.0
 """So many are none too many: they cost nobody anything."""
-TRIAL_HOLD_S = 0.2
+TRIAL_DELAY_S = 0.2
 """How long refusals are held on trial, at first."""
-SKIPPED_S = 0.1
+TRIAL_WARMUP_S = 0.1
 """Of a trial, beside one hold: first come those who were refused before it."""
-COUNTED_HOLDS = 2
+TRIAL_DELAYS_MEASURED = 2
 """So long is counted what comes: they come in waves."""
-HELPS = 0.6
+SUCCESS_SHARE = 0.6
 """Of the refusals before it, what may come in a trial that has shown that holding helps."""
-HOLD_S_MIN = 0.01
-HOLD_S_MAX = 0.4
+DELAY_S_MIN = 0.01
+DELAY_S_MAX = 0.4
 """The longest is less than the patience of common clients by half."""
-LONGER = 1.5
-SHORTER = 0.95
+INCREASE_FACTOR = 1.5
+DECREASE_FACTOR = 0.95
 """From one window to the next."""
-VAIN_WINDOWS = 8
+INEFFECTIVE_WINDOWS_MAX = 8
 """So many in a row in which as many came as the trial would not have passed, and it is no help any more."""
 OPENED_PER_S_MAX = 500.0
 """Connections that may be opened while refusals are held: new clients come all the time."""
-AGAIN_S = 5.0
-AGAIN_S_MAX = 20.0
+BACKOFF_S = 5.0
+BACKOFF_S_MAX = 20.0
 """Between two trials; twice as long after each that was in vain, for one of them costs those who come at their own pace
 thousands of connections."""
-LOOK_S = 0.05
+TRIAL_WINDOW_S = 0.05
 """How often a trial is looked at."""
 STALE_S = 1.0
 """A window that ended so long ago says that nobody was refused since."""
@@ -287,10 +287,10 @@ class _Counts:
 
     def are_many(self, share: float) -> bool:
         """Whether there were more refusals than that for each answer."""
-        return self.refusals > max(FREE_PER_S * self.seconds, share * self.answers)
+        return self.refusals > max(HARMLESS_PER_S * self.seconds, share * self.answers)
 
 
-class Holding:
+class RejectionDelay:
     """How long a refusal is held. Pure; times are of one monotonic clock, in seconds.
 
     Where there are several times as many refusals as answers, they are held on trial. Where fewer come then, holding
@@ -299,8 +299,21 @@ class Holding:
     later, after a longer time each time.
     """
 
-    __slots__ = ("_again_s", "_before_per_s", "_counts", "_ends_s", "_opened", "_opened_so_far", "_pause_s", "_stage",
-                 "_sum", "_vain", "_watch_s", "held", "hold_s")  # fmt: skip
+    __slots__ = (
+        "_again_s",
+        "_before_per_s",
+        "_counts",
+        "_ends_s",
+        "_opened",
+        "_opened_so_far",
+        "_pause_s",
+        "_stage",
+        "_sum",
+        "_vain",
+        "_watch_s",
+        "delay_s",
+        "delayed_count",
+    )  # fmt: skip
 
     def __init__(self, opened: Callable[[], int]) -> None:
         """opened: how many connections were ever opened."""
@@ -309,35 +322,35 @@ class Holding:
         self._ends_s = self._again_s = float("-inf")
         self._counts = _Counts()
         """Of this window."""
-        self._watch_s = WATCH_S
-        self._pause_s = AGAIN_S
+        self._watch_s = OBSERVE_S
+        self._pause_s = BACKOFF_S
         self._before_per_s = 0.0
         """Refusals before the trial."""
-        self.held = 0
+        self.delayed_count = 0
         """Refusals that wait now; counted by whoever lets them."""
-        self.hold_s = 0.0
+        self.delay_s = 0.0
         self._enter(_Stage.AT_ONCE, 0.0)
 
-    def refused(self, now_s: float) -> float:
+    def on_rejection(self, now_s: float) -> float:
         """One more is refused: how long that one is held."""
         if now_s >= self._ends_s:
             self._close(now_s)
         self._counts.refusals += 1
-        return self.hold_s
+        return self.delay_s
 
-    def answered(self) -> None:
+    def on_response(self) -> None:
         """One was done, or failed in its own way."""
         self._counts.answers += 1
 
     def _enter(self, stage: _Stage, hold_s: float) -> None:
         self._stage = stage
-        self.hold_s = hold_s
+        self.delay_s = hold_s
         self._sum = _Counts()
         self._vain = 0
 
     @property
     def _window_s(self) -> float:
-        return LOOK_S if self._stage is _Stage.TRIAL else max(WINDOW_S, self.hold_s)
+        return TRIAL_WINDOW_S if self._stage is _Stage.TRIAL else max(WINDOW_S, self.delay_s)
 
     def _close(self, now_s: float) -> None:
         """The end of a window. The first refusal after its time ends it, so it may have been longer than others."""
@@ -347,8 +360,8 @@ class Holding:
         opened = self._opened_so_far() - self._opened
         self._opened += opened
         if now_s - self._ends_s > STALE_S:
-            self._pause_s = AGAIN_S
-            self._again_s = min(self._again_s, now_s + AGAIN_S)
+            self._pause_s = BACKOFF_S
+            self._again_s = min(self._again_s, now_s + BACKOFF_S)
             self._enter(_Stage.AT_ONCE, 0.0)
         elif self._stage is _Stage.AT_ONCE:
             self._watch(counts, now_s)
@@ -364,57 +377,57 @@ class Holding:
         self._sum.add(counts)
         if self._sum.seconds < self._watch_s:
             return
-        if self._sum.are_many(MANY) and now_s >= self._again_s:
+        if self._sum.are_many(TRIAL_RATIO) and now_s >= self._again_s:
             self._before_per_s = self._sum.refusals_per_s
-            self._begin_trial(TRIAL_HOLD_S)
+            self._begin_trial(TRIAL_DELAY_S)
         else:
             self._enter(_Stage.AT_ONCE, 0.0)
 
     def _begin_trial(self, hold_s: float) -> None:
         self._enter(_Stage.TRIAL, hold_s)
-        self._sum.seconds = -(SKIPPED_S + hold_s)
+        self._sum.seconds = -(TRIAL_WARMUP_S + hold_s)
 
     def _try(self, counts: _Counts, now_s: float) -> None:
         if self._sum.seconds < 0:
             self._sum.seconds = max(0.0, self._sum.seconds + counts.seconds)
             return
         self._sum.add(counts)
-        if self._sum.seconds < COUNTED_HOLDS * self.hold_s:
+        if self._sum.seconds < TRIAL_DELAYS_MEASURED * self.delay_s:
             return
-        if self._sum.refusals_per_s <= HELPS * self._before_per_s:
-            self._watch_s = WATCH_AGAIN_S
-            self._pause_s = AGAIN_S
-            self._enter(_Stage.HOLDING, self.hold_s)
-        elif self.hold_s < HOLD_S_MAX:
-            self._begin_trial(HOLD_S_MAX)
+        if self._sum.refusals_per_s <= SUCCESS_SHARE * self._before_per_s:
+            self._watch_s = OBSERVE_AGAIN_S
+            self._pause_s = BACKOFF_S
+            self._enter(_Stage.HOLDING, self.delay_s)
+        elif self.delay_s < DELAY_S_MAX:
+            self._begin_trial(DELAY_S_MAX)
         else:
             self._let_go(now_s)
 
     def _adjust(self, counts: _Counts, now_s: float) -> None:
-        are_many = counts.are_many(SHARE)
-        was_longest = self.hold_s == HOLD_S_MAX
-        is_vain = are_many and was_longest and counts.refusals_per_s > HELPS * self._before_per_s
-        self.hold_s = min(self.hold_s * LONGER, HOLD_S_MAX) if are_many else self.hold_s * SHORTER
+        are_many = counts.are_many(TARGET_RATIO)
+        was_longest = self.delay_s == DELAY_S_MAX
+        is_vain = are_many and was_longest and counts.refusals_per_s > SUCCESS_SHARE * self._before_per_s
+        self.delay_s = min(self.delay_s * INCREASE_FACTOR, DELAY_S_MAX) if are_many else self.delay_s * DECREASE_FACTOR
         self._vain = self._vain + 1 if is_vain else 0
-        if self._vain == VAIN_WINDOWS:
+        if self._vain == INEFFECTIVE_WINDOWS_MAX:
             self._let_go(now_s)
-        elif self.hold_s < HOLD_S_MIN:
+        elif self.delay_s < DELAY_S_MIN:
             self._enter(_Stage.AT_ONCE, 0.0)
 
     def _let_go(self, now_s: float) -> None:
         """It does not help: refusals go out at once, for some time in any case."""
         self._again_s = now_s + self._pause_s
-        self._watch_s = WATCH_S
-        self._pause_s = min(2 * self._pause_s, AGAIN_S_MAX)
+        self._watch_s = OBSERVE_S
+        self._pause_s = min(2 * self._pause_s, BACKOFF_S_MAX)
         self._enter(_Stage.AT_ONCE, 0.0)
 
 
 LAG_INTERVAL_S = 0.05
-LAGS_REMEMBERED = 5
+LAG_SAMPLES = 5
 """The middle one of so many counts: one long turn, or a process that was stopped, is over once it is noticed."""
 
 
-class LoopLag:
+class LoopLagMonitor:
     """How far the event loop is behind: a timer that should come every so often, and how late it does.
 
     What clients send while the loop is behind lies in socket buffers, where nobody sees it; it has waited that long
@@ -422,12 +435,12 @@ class LoopLag:
     """
 
     def __init__(self) -> None:
-        self._late_s: deque[float] = deque(maxlen=LAGS_REMEMBERED)
+        self._late_s: deque[float] = deque(maxlen=LAG_SAMPLES)
         self._timer: asyncio.TimerHandle | None = None
         self._due_s = 0.0
         self.lag_s = 0.0
         """What the loop has been behind in the last quarter of a second."""
-        self.on_woken: Callable[[float], None] = lambda late_s: None
+        self.on_sample: Callable[[float], None] = lambda late_s: None
 
     def start(self) -> None:
         """Begins to watch."""
@@ -443,5 +456,5 @@ class LoopLag:
     def _woken(self) -> None:
         self._late_s.append(max(0.0, time.monotonic() - self._due_s))
         self.lag_s = sorted(self._late_s)[len(self._late_s) // 2]
-        self.on_woken(self._late_s[-1])
+        self.on_sample(self._late_s[-1])
         self.start()

@@ -84,13 +84,13 @@ TIMEOUT_S_MAX = 60.0
 LIST_LIMIT = 100
 NEVER = "never"
 """The time to live that a touch takes away."""
-REMEMBERED_MAX = 1_024
+CACHED_QUERIES_MAX = 1_024
 """Parsed queries kept per route: a few kinds of requests make up all of the traffic that matters."""
 
 _TIMEOUT = re.compile(r"(?:^|&)timeout=([0-9a-z.]+)(?:&|$)")
 
 
-class Choice(msgspec.Struct, frozen=True, gc=False):
+class QueryParams(msgspec.Struct, frozen=True, gc=False):
     """What a query chose. What its route does not take is as if nobody had said anything."""
 
     level: Level
@@ -122,14 +122,14 @@ class Choice(msgspec.Struct, frozen=True, gc=False):
     saved: bool = False
     heartbeat: bool = False
 
-    def strengthened(self, majority: int) -> Choice:
+    def at_strong_level(self, majority: int) -> QueryParams:
         """The same at the strong level."""
         reads = max(self.reads_needed, majority)
         writes = max(self.writes_needed, majority)
         return replace(self, level=Level.STRONG, reads_needed=reads, writes_needed=writes)
 
 
-class Parameters:
+class QueryParser:
     """One route's parser."""
 
     def __init__(
@@ -142,23 +142,23 @@ class Parameters:
         self._default_level = default_level
         self._defaults = defaults
         self.has_level = "consistency" in names
-        self._remembered: dict[str, Choice] = {}
+        self._cache: dict[str, QueryParams] = {}
         self._n = 0
 
-    def parse(self, query: str, n: int) -> Choice:
+    def parse(self, query: str, n: int) -> QueryParams:
         """What the raw query chose, with n replicas a key. Raises BadRequest."""
         if n != self._n:
-            self._remembered.clear()
+            self._cache.clear()
             self._n = n
-        choice = self._remembered.get(query)
+        choice = self._cache.get(query)
         if choice is None:
             choice = self._parse(query, n)
-            if len(self._remembered) >= REMEMBERED_MAX:
-                self._remembered.clear()
-            self._remembered[query] = choice
+            if len(self._cache) >= CACHED_QUERIES_MAX:
+                self._cache.clear()
+            self._cache[query] = choice
         return choice
 
-    def level_of(self, query: str) -> str:
+    def requested_level(self, query: str) -> str:
         """The level that a refused request asked for; empty where that can't be made out."""
         try:
             fields = _split(query)
@@ -166,7 +166,7 @@ class Parameters:
         except BadRequest:
             return ""
 
-    def _parse(self, query: str, n: int) -> Choice:
+    def _parse(self, query: str, n: int) -> QueryParams:
         fields = _split(query)
         for name in fields:
             if name not in self._names:
@@ -180,41 +180,41 @@ class Parameters:
         level = values.pop("consistency", self._default_level)
         reads, writes = (validation.replicas(name, values.pop(name, None), level, n) for name in ("r", "w"))
         renamed = {_FIELDS.get(name, name.replace("-", "_")): value for name, value in values.items()}
-        return Choice(level, reads, writes, **self._defaults | renamed)
+        return QueryParams(level, reads, writes, **self._defaults | renamed)
 
 
 _FIELDS = {"timeout": "timeout_s", "ttl": "ttl_ms"}
 
 
-def parameter_set(level: Level) -> Mapping[str, Parameters]:
+def query_parsers(level: Level) -> Mapping[str, QueryParser]:
     """The parsers of all routes, for a node whose requests have this level when they name none."""
     page = ("prefix", "limit", "after")
     write = ("consistency", "w", "timeout", "idempotency")
     return {
-        "read": Parameters("a read", ("consistency", "r", "timeout", "at-least", "newer-than"), level),
-        "put": Parameters("a put", (*write, "ttl", "keep-ttl", "at-least"), level),
-        "delete": Parameters("a delete", (*write, "at-least"), level),
-        "incr": Parameters("an increment", (*write, "by", "min", "max", "ttl"), Level.STRONG),
-        "append": Parameters("an append", (*write, "ttl"), Level.STRONG),
-        "touch": Parameters("a touch", (*write, "ttl"), Level.STRONG, needed="ttl"),
-        "getset": Parameters("a getset", (*write, "ttl", "keep-ttl"), Level.STRONG),
-        "txn": Parameters("a transaction", write, Level.STRONG),
-        "count": Parameters("a count", (*page, "consistency", "r", "timeout"), level, limit=0),
-        "sweep": Parameters("a delete by prefix", (*page, "all", "r", *write), level, limit=0),
-        "watch": Parameters("a watch", ("prefix", "values", "after", "heartbeat", "timeout"), level),
-        "batch": Parameters("a batch", ("consistency", "r", "w", "timeout", "idempotency"), level),
-        "listing": Parameters("a listing", (*page, "values", "consistency", "r", "timeout"), level),
-        "placement": Parameters("a key's placement", ("key", "versions", "timeout"), level, needed="key"),
-        "replicas": Parameters("a comparison of replicas", (*page, "different", "timeout"), level),
-        "values": Parameters("a comparison of values", ("key", "timeout"), level, needed="key"),
-        "repair": Parameters("a repair", ("partition", "timeout"), level, needed="partition", timeout_s=TIMEOUT_S_MAX),
-        "lock": Parameters("a lock", ("timeout",), level),
-        "vote": Parameters("a vote", ("timeout",), level),
-        "election": Parameters("an election", ("timeout",), level),
-        "snapshot": Parameters("the end of a snapshot", ("saved",), level),
-        "locks": Parameters("a list of locks", (*page, "details", "timeout"), level, limit=LIST_LIMIT_MAX),
-        "token": Parameters("a token", ("timeout",), level),
-        "none": Parameters("this route", (), level),
+        "read": QueryParser("a read", ("consistency", "r", "timeout", "at-least", "newer-than"), level),
+        "put": QueryParser("a put", (*write, "ttl", "keep-ttl", "at-least"), level),
+        "delete": QueryParser("a delete", (*write, "at-least"), level),
+        "incr": QueryParser("an increment", (*write, "by", "min", "max", "ttl"), Level.STRONG),
+        "append": QueryParser("an append", (*write, "ttl"), Level.STRONG),
+        "touch": QueryParser("a touch", (*write, "ttl"), Level.STRONG, needed="ttl"),
+        "getset": QueryParser("a getset", (*write, "ttl", "keep-ttl"), Level.STRONG),
+        "txn": QueryParser("a transaction", write, Level.STRONG),
+        "count": QueryParser("a count", (*page, "consistency", "r", "timeout"), level, limit=0),
+        "sweep": QueryParser("a delete by prefix", (*page, "all", "r", *write), level, limit=0),
+        "watch": QueryParser("a watch", ("prefix", "values", "after", "heartbeat", "timeout"), level),
+        "batch": QueryParser("a batch", ("consistency", "r", "w", "timeout", "idempotency"), level),
+        "listing": QueryParser("a listing", (*page, "values", "consistency", "r", "timeout"), level),
+        "placement": QueryParser("a key's placement", ("key", "versions", "timeout"), level, needed="key"),
+        "replicas": QueryParser("a comparison of replicas", (*page, "different", "timeout"), level),
+        "values": QueryParser("a comparison of values", ("key", "timeout"), level, needed="key"),
+        "repair": QueryParser("a repair", ("partition", "timeout"), level, needed="partition", timeout_s=TIMEOUT_S_MAX),
+        "lock": QueryParser("a lock", ("timeout",), level),
+        "vote": QueryParser("a vote", ("timeout",), level),
+        "election": QueryParser("an election", ("timeout",), level),
+        "snapshot": QueryParser("the end of a snapshot", ("saved",), level),
+        "locks": QueryParser("a list of locks", (*page, "details", "timeout"), level, limit=LIST_LIMIT_MAX),
+        "token": QueryParser("a token", ("timeout",), level),
+        "none": QueryParser("this route", (), level),
     }
 
 
@@ -242,7 +242,7 @@ def parse_timeout(text: str) -> float:
     return validation.time_ms("timeout", duration_ms("timeout", text, UNITS_MS), 0.001, TIMEOUT_S_MAX) / 1000
 
 
-def timeout_named(query: str) -> float:
+def timeout_in_query(query: str) -> float:
     """The `timeout` of a query of any kind, in seconds; infinite where it names none that can be read."""
     found = _TIMEOUT.search(query)
     try:

@@ -32,10 +32,10 @@ from kvstore.storage.ballot import version_text
 # -- the head of a request ---------------------------------------------------------------------------------------------
 
 
-class StraightHead:
+class FastRequest:
     """That of a request which is answered without aiohttp's task: what its BaseRequest would say."""
 
-    __slots__ = ("headers", "method", "parsed", "raw_path")
+    __slots__ = ("headers", "method", "parse_cache", "raw_path")
     version = HttpVersion11
     keep_alive = True
 
@@ -44,10 +44,10 @@ class StraightHead:
         self.method = method
         self.raw_path = raw_path
         self.headers = headers
-        self.parsed = parsed
+        self.parse_cache = parsed
 
 
-Head = StraightHead | BaseRequest
+AnyRequest = FastRequest | BaseRequest
 """Method, path and headers as they were sent."""
 
 
@@ -57,8 +57,8 @@ _STATUS_LINES = {status.value: f"HTTP/1.1 {status.value} {status.phrase}\r\n" fo
 _NO_CONTENT = (304,)
 NOSNIFF = "X-Content-Type-Options: nosniff\r\n"
 """A browser must not take an answer for another type than it says; keys of strangers stand in all of them."""
-JSON = f"Content-Type: application/json\r\n{NOSNIFF}"
-PAGE = f"{JSON}Cache-Control: no-store\r\n"
+JSON_HEADERS = f"Content-Type: application/json\r\n{NOSNIFF}"
+JSON_NO_STORE_HEADERS = f"{JSON_HEADERS}Cache-Control: no-store\r\n"
 """Of JSON that is right only now."""
 REPLAYED = "Idempotent-Replayed: true\r\n"
 CONTINUE = b"HTTP/1.1 100 Continue\r\n\r\n"
@@ -78,17 +78,17 @@ LARGE_BODY_BYTES = 4 << 20
 """A larger response body is not copied to join it to its headers."""
 
 
-class Answer:
+class Response:
     """What aiohttp's handler asks of a response: prepare, write_eof, keep_alive."""
 
-    __slots__ = ("_request", "body", "common", "headers", "keep_alive", "status")
+    __slots__ = ("_request", "body", "common_headers", "headers", "keep_alive", "status")
 
     def __init__(self, status: int, headers: str, body: bytes) -> None:
         """headers: whole lines, each with its line end, of characters that were checked."""
         self.status = status
         self.headers = headers
         self.body = body
-        self.common = ""
+        self.common_headers = ""
         """Header lines that every answer has; the dispatcher's."""
         self.keep_alive = True
 
@@ -104,22 +104,22 @@ class Answer:
         if transport is None or transport.is_closing():
             raise ClientConnectionResetError("the client has gone")
         if len(self.body) > LARGE_BODY_BYTES and request.method != "HEAD":
-            transport.write(self._head_lines(request))
+            transport.write(self._header_block(request))
             transport.write(self.body)
         else:
-            transport.write(self.wire(request))
+            transport.write(self.serialize(request))
         if request.protocol.writing_paused:
             await request.writer.drain()
             if request.transport is None:
                 raise ClientConnectionResetError("the client does not read its answer")
         cast(Sender, request.protocol).over(self.keep_alive)
 
-    def wire(self, head: Head) -> bytes:
+    def serialize(self, head: AnyRequest) -> bytes:
         """All of it as it goes over the wire, in answer to that request. Settles `keep_alive`."""
-        lines = self._head_lines(head)
+        lines = self._header_block(head)
         return lines if head.method == "HEAD" else lines + self.body
 
-    def _head_lines(self, head: Head) -> bytes:
+    def _header_block(self, head: AnyRequest) -> bytes:
         length = "" if self.status in _NO_CONTENT else f"Content-Length: {len(self.body)}\r\n"
         connection = ""
         if not (self.keep_alive and head.keep_alive):
@@ -127,10 +127,12 @@ class Answer:
             connection = "Connection: close\r\n"
         elif head.version.minor == 0:
             connection = "Connection: keep-alive\r\n"
-        return f"{_STATUS_LINES[self.status]}{self.headers}{length}{connection}{self.common}\r\n".encode("ascii")
+        return f"{_STATUS_LINES[self.status]}{self.headers}{length}{connection}{self.common_headers}\r\n".encode(
+            "ascii"
+        )
 
 
-class ReadyAnswer(Answer):
+class PrebuiltResponse(Response):
     """One that was put together before, for a connection that goes on."""
 
     __slots__ = ("_wire",)
@@ -139,14 +141,14 @@ class ReadyAnswer(Answer):
         self._wire = wire
         self.keep_alive = True
 
-    def wire(self, head: Head) -> bytes:
+    def serialize(self, head: AnyRequest) -> bytes:
         """See Answer."""
         return self._wire
 
 
-def json_answer(members: object, status: int = 200, headers: str = "") -> Answer:
+def json_response(members: object, status: int = 200, headers: str = "") -> Response:
     """One that is right only now, so that nobody in between may keep it."""
-    return Answer(status, f"{PAGE}{headers}", msgspec.json.encode(members))
+    return Response(status, f"{JSON_NO_STORE_HEADERS}{headers}", msgspec.json.encode(members))
 
 
 @lru_cache(4_096)  # versions of one bulk load share their seconds
@@ -158,16 +160,16 @@ def http_date(unix_s: int) -> str:
 # -- problems ----------------------------------------------------------------------------------------------------------
 # Errors as RFC 9457 has them. What a client may conclude stands in `outcome`.
 
-TEXTS: bytes = resources.files(__package__).joinpath("openapi.json").read_bytes()
+OPENAPI_JSON: bytes = resources.files(__package__).joinpath("openapi.json").read_bytes()
 """What is said of the interface, see reference.py; of its errors here."""
 CODES: dict[str, tuple[int, str]] = {
-    code: (told["status"], told["title"]) for code, told in msgspec.json.decode(TEXTS)["x-problems"].items()
+    code: (told["status"], told["title"]) for code, told in msgspec.json.decode(OPENAPI_JSON)["x-problems"].items()
 }
 """Status and title of each."""
 
 _PROBLEM = f"Content-Type: application/problem+json\r\n{NOSNIFF}"
 
-Extra = str | int | float | list[str] | None
+ProblemField = str | int | float | list[str] | None
 """What a member of a problem document may be."""
 
 
@@ -191,19 +193,19 @@ class Problem(KvstoreError):
         close: the rest of the connection can't be trusted or is not worth reading.
         """
         super().__init__(detail, code=code, status=status, **fields)
-        self.applied = outcome
+        self.explicit_outcome = outcome
         self.headers = headers
         self.close = close
-        self.told = ""
+        self.receipt = ""
         """The KV-Receipt of the answer, of a kv request; empty where no replica was asked."""
 
     @classmethod
-    def of(cls, error: KvstoreError) -> Problem:
+    def from_error(cls, error: KvstoreError) -> Problem:
         """What was refused by a check that is not HTTP's own."""
         return error if isinstance(error, Problem) else Problem(error.code, error.detail, **error.fields)
 
 
-def amid_changes(problem: Problem, view: ClusterView) -> Problem:
+def adjust_for_membership_change(problem: Problem, view: ClusterView) -> Problem:
     """The same, but where the number of replicas that it speaks of would mislead."""
     topology = view.topology
     is_member = topology.epoch and view.node_name in topology.by_name
@@ -217,12 +219,12 @@ def amid_changes(problem: Problem, view: ClusterView) -> Problem:
     return problem
 
 
-def outcome_untouched(method: str) -> Outcome:
+def outcome_if_not_started(method: str) -> Outcome:
     """The outcome of a request that was refused before anything was begun."""
     return "none" if method in ("GET", "HEAD", "OPTIONS") else "not-applied"
 
 
-def document(problem: Problem, outcome: Outcome, request_id: str) -> dict[str, Extra]:
+def problem_document(problem: Problem, outcome: Outcome, request_id: str) -> dict[str, ProblemField]:
     """The problem as RFC 9457 writes it. outcome: where nothing was begun."""
     status, title = CODES[problem.code]
     return {
@@ -231,18 +233,18 @@ def document(problem: Problem, outcome: Outcome, request_id: str) -> dict[str, E
         "status": problem.status or status,
         "detail": problem.detail,
         "code": problem.code,
-        "outcome": problem.applied or outcome,
+        "outcome": problem.explicit_outcome or outcome,
         "request_id": request_id,
         **problem.fields,
     }
 
 
-def render(problem: Problem, method: str, request_id: str) -> Answer:
+def problem_response(problem: Problem, method: str, request_id: str) -> Response:
     """The problem as an answer."""
-    body = msgspec.json.encode(document(problem, outcome_untouched(method), request_id))
-    receipt = f"KV-Receipt: {problem.told}\r\n" if problem.told else ""
+    body = msgspec.json.encode(problem_document(problem, outcome_if_not_started(method), request_id))
+    receipt = f"KV-Receipt: {problem.receipt}\r\n" if problem.receipt else ""
     headers = f"{_PROBLEM}Cache-Control: no-store\r\n{receipt}{problem.headers}"
-    answer = Answer(problem.status or CODES[problem.code][0], headers, body)
+    answer = Response(problem.status or CODES[problem.code][0], headers, body)
     answer.keep_alive = not problem.close
     return answer
 
@@ -253,18 +255,18 @@ def overloaded(detail: str, retry_after_s: float = 1.0) -> Problem:
     return Problem("overloaded", detail, headers=header, retry_after_s=retry_after_s)
 
 
-def reused() -> Problem:
+def idempotency_key_reused() -> Problem:
     """Return the refusal of an idempotency key that an earlier, different request has used."""
     detail = "This Idempotency-Key came with another request, and nothing was done. Give each request one of its own."
     return Problem("idempotency-key-reused", detail, fingerprint_version=VERSION)
 
 
-def in_doubt(refusal: KvstoreError, *, is_unknown: bool = True) -> Problem:
+def warn_of_earlier_attempt(refusal: KvstoreError, *, is_unknown: bool = True) -> Problem:
     """Add to a refusal that it says nothing about an earlier attempt of the same request."""
-    problem = Problem.of(refusal)
+    problem = Problem.from_error(refusal)
     problem.detail += " An earlier request with this Idempotency-Key may have been applied."
     if is_unknown:
-        problem.applied = "unknown"
+        problem.explicit_outcome = "unknown"
     return problem
 
 
@@ -279,7 +281,7 @@ HINTED = ", hinted=1"
 """The member that tells of a write that this node keeps for replicas that are away, or to be merged back."""
 
 
-def receipt(view: ClusterView, level: str, needed: int, acks: int, replicas: Sequence[str]) -> str:
+def format_receipt(view: ClusterView, level: str, needed: int, acks: int, replicas: Sequence[str]) -> str:
     """Who was asked, and who stood behind the answer."""
     topology = view.topology
     return (
@@ -288,13 +290,13 @@ def receipt(view: ClusterView, level: str, needed: int, acks: int, replicas: Seq
     )
 
 
-def receipt_of_refusal(view: ClusterView, level: str) -> str:
+def rejection_receipt(view: ClusterView, level: str) -> str:
     """For a request that no replica was asked about. level: empty where it did not say, or said it wrongly."""
     told = f"consistency={level}, " if level else ""
     return f'{told}n={view.topology.n}, acks=0, replicas="", {_by_whom(view)}'
 
 
-def receipt_of_batch(view: ClusterView, level: str) -> str:
+def batch_receipt(view: ClusterView, level: str) -> str:
     """For many operations at once: who acknowledged stands in their own results."""
     return f"consistency={level}, n={view.topology.n}, {_by_whom(view)}"
 
@@ -303,7 +305,7 @@ def _by_whom(view: ClusterView) -> str:
     return f'coordinator="{view.node_name}", epoch={view.topology.epoch}'
 
 
-def age(written_ms: int, now_ms: int) -> str:
+def age_field(written_ms: int, now_ms: int) -> str:
     """The member that tells how long ago the version was written: what is known of a weak read's freshness."""
     old_ms = max(0, now_ms - written_ms)  # the clocks of two nodes differ a little
     return f", age={old_ms // 1000}.{old_ms % 1000:03}"
@@ -314,58 +316,61 @@ def age(written_ms: int, now_ms: int) -> str:
 
 _Refusal = requests.Conflict | requests.BadFence | requests.Overloaded | requests.NoDiskSpace | requests.Unavailable
 Failure = _Refusal | requests.TimedOut | requests.Unknown
-Asked = requests.ReadRequest | requests.WriteRequest | requests.ListRequest
-READ_FIRST = "It may be applied, now or later: read before you repeat it."
+KeyRequest = requests.ReadRequest | requests.WriteRequest | requests.ListRequest
+READ_BEFORE_RETRY = "It may be applied, now or later: read before you repeat it."
 
 
-def problem_of(
-    outcome: Failure | Exception, done: str, condition: requests.Condition = requests.ALWAYS, unknown: str = READ_FIRST
+def failure_problem(
+    outcome: Failure | Exception,
+    verb: str,
+    condition: requests.Condition = requests.ALWAYS,
+    unknown_advice: str = READ_BEFORE_RETRY,
 ) -> Problem:
     """Why a request was not, or may not have been, carried out. Raises the exception that came in an outcome's place.
 
     done: what was not: read, written or changed. unknown: what it means for who asked that nobody knows.
     """
-    applied: Outcome = "none" if done == "read" else "not-applied"
+    applied: Outcome = "none" if verb == "read" else "not-applied"
     match outcome:
         case Exception():
             raise outcome
         case requests.Conflict() | requests.BadFence():
-            return Problem.of(refusal_of(outcome, done, condition))
+            return Problem.from_error(refusal_of(outcome, verb, condition))
         case requests.Overloaded(retry_after_s=wait_s):
-            detail = f"Too much waits already for this to be done in time; nothing was {done}. Try again later."
+            detail = f"Too much waits already for this to be done in time; nothing was {verb}. Try again later."
             problem = overloaded(detail, wait_s)
-            problem.applied = applied
+            problem.explicit_outcome = applied
             return problem
         case requests.NoDiskSpace(reason=reason):
-            return Problem("disk-full", f"Nothing was {done}: {reason}. Other nodes may have room.", outcome=applied)
+            return Problem("disk-full", f"Nothing was {verb}: {reason}. Other nodes may have room.", outcome=applied)
         case requests.Unavailable(needed=needed, got=got, reason=reason):
             wanted = "1 replica is" if needed == 1 else f"{needed} replicas are"
-            detail = f"{wanted} needed and {got} could be reached in the time there was; nothing was {done}. "
+            detail = f"{wanted} needed and {got} could be reached in the time there was; nothing was {verb}. "
             detail += "Try another node, or wait until nodes return."
             if reason:
-                detail = f"This node can't take part now, and nothing was {done}: {reason}. Ask another node."
+                detail = f"This node can't take part now, and nothing was {verb}: {reason}. Ask another node."
             return Problem("quorum-unavailable", detail, outcome=applied, needed=needed, got=got)
         case requests.TimedOut(needed=needed, got=got):
             detail = f"{got} of {_replicas(needed)} answered in time. Reading again is safe."
             return Problem("timeout", detail, outcome="none", needed=needed, got=got)
         case requests.Unknown(is_id_reused=True):
-            return reused()
+            return idempotency_key_reused()
         case requests.Unknown(needed=needed, got=got, version=version):
-            detail = f"{got} of {_replicas(needed)} acknowledged the write. {unknown}"
+            detail = f"{got} of {_replicas(needed)} acknowledged the write. {unknown_advice}"
             told: dict[str, Any] = {}
-            if done == "written":  # what is there if it is applied
+            if verb == "written":  # what is there if it is applied
                 told["version"] = None if version is None else version_text(version)
             return Problem("outcome-unknown", detail, outcome="unknown", needed=needed, got=got, **told)
 
 
-def key_problem(view: ClusterView, asked: Asked, outcome: Failure | Exception) -> Problem:
+def key_problem(view: ClusterView, asked: KeyRequest, outcome: Failure | Exception) -> Problem:
     """The same of a request for keys, with its receipt."""
     if isinstance(asked, requests.WriteRequest):
-        problem = problem_of(outcome, "written", asked.condition)
+        problem = failure_problem(outcome, "written", asked.condition)
     else:
-        problem = problem_of(outcome, "read")
+        problem = failure_problem(outcome, "read")
     acks = outcome.acks if isinstance(outcome, requests.Conflict) else getattr(outcome, "got", 0)
-    problem.told = receipt(view, asked.level, asked.needed, acks, getattr(outcome, "replicas", ()))
+    problem.receipt = format_receipt(view, asked.level, asked.needed, acks, getattr(outcome, "replicas", ()))
     return problem
 
 
@@ -380,7 +385,7 @@ def version_lost_problem(
     error = version_lost(asked.at_least)
     code = error.code if has_session or outcome.is_before_restore else "quorum-unavailable"
     problem = Problem(code, error.detail, outcome="none", needed=outcome.needed, got=outcome.got, **error.fields)
-    problem.told = receipt(view, asked.level, asked.needed, outcome.got, outcome.replicas)
+    problem.receipt = format_receipt(view, asked.level, asked.needed, outcome.got, outcome.replicas)
     return problem
 
 

@@ -36,10 +36,16 @@ from kvstore.api.paths import (
     WHOAMI,
 )
 from kvstore.server.auth.rights import Right
-from kvstore.server.http.access import For, Need
-from kvstore.server.http.bodies import VOTE_BODY_BYTES_MAX, Headers, refuse_encoding, require_acceptable, require_json
-from kvstore.server.http.conditions import refuse_fence
-from kvstore.server.http.dispatch import Check, RequestContext, Route, Routes, Service
+from kvstore.server.http.access import Requirement, Scope
+from kvstore.server.http.bodies import (
+    VOTE_BODY_BYTES_MAX,
+    Headers,
+    reject_content_encoding,
+    require_acceptable,
+    require_json,
+)
+from kvstore.server.http.conditions import reject_fence
+from kvstore.server.http.dispatch import HeaderCheck, HttpService, RequestContext, Route, RouteTable
 from kvstore.server.http.handlers import (
     atomic_operations,
     console,
@@ -61,56 +67,58 @@ from kvstore.server.http.handlers.watch import Streams
 from kvstore.server.http.idempotency.batches import remembered
 from kvstore.server.http.idempotency.replays import replaying
 from kvstore.server.http.overload import NODE, VITAL
-from kvstore.server.http.parameters import Parameters, decode_key, decode_name
-from kvstore.server.http.responses import Answer
+from kvstore.server.http.parameters import QueryParser, decode_key, decode_name
+from kvstore.server.http.responses import Response
 
 OF_KEYS = (KEYS, INCR, APPEND, TOUCH, GETSET)
-READ, WRITE, LOCK = (Need(right, For.NAME) for right in (Right.READ, Right.WRITE, Right.LOCK))
-READ_SOME, LOCK_SOME, ADMIN_SOME = (Need(right, For.PREFIX) for right in (Right.READ, Right.LOCK, Right.ADMIN))
-READ_KEY = Need(Right.READ, For.KEY)
-ADMIN = Need(Right.ADMIN, For.EVERYTHING)
-READ_ALL = Need(Right.READ, For.EVERYTHING)
-READ_WRITE, READ_WRITE_ALL = (Need(Right.WRITE, scope, Right.READ) for scope in (For.NAME, For.WHOLE_PREFIX))
-EACH, TOKEN, HEALTH, METRICS = (Need(None, scope) for scope in (For.EACH, For.NOTHING, For.HEALTH, For.METRICS))
-OPEN = Need(None, For.ANYBODY)
+READ, WRITE, LOCK = (Requirement(right, Scope.NAME) for right in (Right.READ, Right.WRITE, Right.LOCK))
+READ_SOME, LOCK_SOME, ADMIN_SOME = (Requirement(right, Scope.PREFIX) for right in (Right.READ, Right.LOCK, Right.ADMIN))
+READ_KEY = Requirement(Right.READ, Scope.KEY)
+ADMIN = Requirement(Right.ADMIN, Scope.EVERYTHING)
+READ_ALL = Requirement(Right.READ, Scope.EVERYTHING)
+READ_WRITE, READ_WRITE_ALL = (Requirement(Right.WRITE, scope, Right.READ) for scope in (Scope.NAME, Scope.WHOLE_PREFIX))
+EACH, TOKEN, HEALTH, METRICS = (
+    Requirement(None, scope) for scope in (Scope.EACH, Scope.NOTHING, Scope.HEALTH, Scope.METRICS)
+)
+OPEN = Requirement(None, Scope.ANYBODY)
 
 
-def routes(service: Service, streams: Streams) -> Routes:
+def routes(service: HttpService, streams: Streams) -> RouteTable:
     """All that is served."""
-    known = service.parameters
+    known = service.query_parsers
     metrics = service.metrics
     kv = KeyValue(service)
     reference = Reference(service)
     nothing = known["none"]
 
     def of_name(
-        operation: str, serve: Serve, parameters: Parameters, check: Check = answerable, kind: str = "lock"
+        operation: str, serve: Serve, parameters: QueryParser, check: HeaderCheck = answerable, kind: str = "lock"
     ) -> Route:
         serve = remembered(serve, VOTE_BODY_BYTES_MAX)
         return Route(
             counted(metrics, operation, serve), LOCK, kind, parameters, decode_name, check, replay=replaying(serve)
         )
 
-    def of_edit(serve: Serve, needs: Need, parameters: Parameters) -> dict[str, Route]:
+    def of_edit(serve: Serve, needs: Requirement, parameters: QueryParser) -> dict[str, Route]:
         return {"POST": Route(serve, needs, "write", parameters, decode_key, accepts_json, replay=replaying(serve))}
 
     def of_members(serve: Serve) -> Route:
-        return Route(serve, ADMIN, NODE, nothing, check=unencoded)
+        return Route(serve, ADMIN, NODE, nothing, check_headers=unencoded)
 
     list_held = counted(metrics, "list", locks.LOCKS.list_held)
     batch = remembered(post_batch, BATCH_BODY_BYTES_MAX)
     delete_all = remembered(prefixes.delete, 0)
-    table = Routes(
-        named={
+    table = RouteTable(
+        by_prefix={
             KEYS: {
-                **readable(Route(kv.get, READ, "read", known["read"], decode_key, begin=kv.begin_get)),
+                **readable(Route(kv.get, READ, "read", known["read"], decode_key, serve_fast=kv.begin_get)),
                 "PUT": Route(
                     kv.put,
                     WRITE,
                     "write",
                     known["put"],
                     decode_key,
-                    begin=kv.begin_put,
+                    serve_fast=kv.begin_put,
                     replay=replaying(atomic_operations.put),
                 ),
                 "DELETE": Route(
@@ -143,47 +151,58 @@ def routes(service: Service, streams: Streams) -> Routes:
             },
             f"{TOKENS}/": {"DELETE": Route(tokens.revoke, ADMIN_SOME, VITAL, known["token"], decode_name, answerable)},
         },
-        pages={
+        by_path={
             LISTING: {
-                **readable(Route(list_keys, READ_SOME, "page", known["listing"], check=answerable)),
+                **readable(Route(list_keys, READ_SOME, "page", known["listing"], check_headers=answerable)),
                 "DELETE": Route(
-                    delete_all, READ_WRITE_ALL, "batch", known["sweep"], check=answerable, replay=replaying(delete_all)
+                    delete_all,
+                    READ_WRITE_ALL,
+                    "batch",
+                    known["sweep"],
+                    check_headers=answerable,
+                    replay=replaying(delete_all),
                 ),
             },
-            COUNT: readable(Route(prefixes.count, READ_SOME, "page", known["count"], check=answerable)),
-            REPLICAS: readable(Route(replicas.list_compared, READ_SOME, "page", known["replicas"], check=answerable)),
-            f"{REPLICAS}/values": readable(
-                Route(replicas.show_values, READ_KEY, "page", known["values"], check=answerable)
+            COUNT: readable(Route(prefixes.count, READ_SOME, "page", known["count"], check_headers=answerable)),
+            REPLICAS: readable(
+                Route(replicas.list_compared, READ_SOME, "page", known["replicas"], check_headers=answerable)
             ),
-            WATCH: readable(Route(streams.serve, READ_SOME, "watch", known["watch"], check=refuse_fence)),
-            CALLS: {"POST": Route(post_calls, TOKEN, VITAL, nothing, check=sendable, begin=begin_calls)},
-            TXN: {"POST": Route(post_txn, EACH, "batch", known["txn"], check=sendable, replay=replaying(post_txn))},
-            HELD_LOCKS: readable(Route(list_held, LOCK_SOME, "lock", known["locks"], check=answerable)),
-            BATCH: {"POST": Route(batch, EACH, "batch", known["batch"], check=sendable, replay=replaying(batch))},
-            "/v1/repair": {"POST": Route(status.repair, ADMIN, NODE, known["repair"], check=accepts_json)},
-            CLUSTER: readable(Route(status.overview, TOKEN, NODE, nothing, check=accepts_json)),
-            f"{CLUSTER}/homes": readable(Route(status.homes, TOKEN, NODE, nothing, check=accepts_json)),
+            f"{REPLICAS}/values": readable(
+                Route(replicas.show_values, READ_KEY, "page", known["values"], check_headers=answerable)
+            ),
+            WATCH: readable(Route(streams.serve, READ_SOME, "watch", known["watch"], check_headers=reject_fence)),
+            CALLS: {"POST": Route(post_calls, TOKEN, VITAL, nothing, check_headers=sendable, serve_fast=begin_calls)},
+            TXN: {
+                "POST": Route(post_txn, EACH, "batch", known["txn"], check_headers=sendable, replay=replaying(post_txn))
+            },
+            HELD_LOCKS: readable(Route(list_held, LOCK_SOME, "lock", known["locks"], check_headers=answerable)),
+            BATCH: {
+                "POST": Route(batch, EACH, "batch", known["batch"], check_headers=sendable, replay=replaying(batch))
+            },
+            "/v1/repair": {"POST": Route(status.repair, ADMIN, NODE, known["repair"], check_headers=accepts_json)},
+            CLUSTER: readable(Route(status.overview, TOKEN, NODE, nothing, check_headers=accepts_json)),
+            f"{CLUSTER}/homes": readable(Route(status.homes, TOKEN, NODE, nothing, check_headers=accepts_json)),
             f"{CLUSTER}/partitions": readable(
-                Route(status.placement, READ_KEY, NODE, known["placement"], check=accepts_json)
+                Route(status.placement, READ_KEY, NODE, known["placement"], check_headers=accepts_json)
             ),
             **{
                 f"{CLUSTER}/{name}": {"POST": of_members(partial(membership.stage, kind))}
                 for name, kind in membership.STEPS.items()
             },
-            STATS: readable(Route(status.stats, TOKEN, NODE, nothing, check=accepts_json)),
+            STATS: readable(Route(status.stats, TOKEN, NODE, nothing, check_headers=accepts_json)),
             PLAN: readable(of_members(membership.plan)),
             COMMIT: {"POST": of_members(membership.commit)},
             PROGRESS: readable(of_members(membership.progress)),
             ABORT: {"POST": of_members(membership.abort)},
             RECOVER: {"POST": of_members(membership.recover)},
-            SNAPSHOTS: {"POST": Route(snapshots.take, READ_ALL, NODE, nothing, check=unencoded)},
-            RESTORE: {"POST": Route(snapshots.restore, ADMIN, NODE, nothing, check=sendable)},
-            ACCEPT_PARTIAL: {"POST": Route(snapshots.accept_partial, ADMIN, NODE, nothing, check=unencoded)},
+            SNAPSHOTS: {"POST": Route(snapshots.take, READ_ALL, NODE, nothing, check_headers=unencoded)},
+            RESTORE: {"POST": Route(snapshots.restore, ADMIN, NODE, nothing, check_headers=sendable)},
+            ACCEPT_PARTIAL: {"POST": Route(snapshots.accept_partial, ADMIN, NODE, nothing, check_headers=unencoded)},
             TOKENS: {
-                **readable(Route(tokens.list_all, ADMIN_SOME, NODE, known["token"], check=answerable)),
-                "POST": Route(tokens.create, ADMIN_SOME, NODE, known["token"], check=sendable),
+                **readable(Route(tokens.list_all, ADMIN_SOME, NODE, known["token"], check_headers=answerable)),
+                "POST": Route(tokens.create, ADMIN_SOME, NODE, known["token"], check_headers=sendable),
             },
-            WHOAMI: readable(Route(tokens.whoami, TOKEN, NODE, nothing, check=answerable)),
+            WHOAMI: readable(Route(tokens.whoami, TOKEN, NODE, nothing, check_headers=answerable)),
             "/livez": readable(Route(status.live, HEALTH, VITAL, nothing)),
             "/readyz": readable(Route(status.ready, HEALTH, VITAL, nothing)),
             "/metrics": readable(Route(status.measure, METRICS, VITAL, nothing)),
@@ -194,9 +213,9 @@ def routes(service: Service, streams: Streams) -> Routes:
         },
     )
     reference.served = {
-        f"{prefix}{'{key}' if prefix in OF_KEYS else '{name}'}": one for prefix, one in table.named.items()
+        f"{prefix}{'{key}' if prefix in OF_KEYS else '{name}'}": one for prefix, one in table.by_prefix.items()
     }
-    reference.served |= table.pages
+    reference.served |= table.by_path
     return table
 
 
@@ -212,7 +231,7 @@ def accepts_json(headers: Headers) -> None:
 
 def answerable(headers: Headers) -> None:
     """Of that, where no fence is checked."""
-    refuse_fence(headers)
+    reject_fence(headers)
     accepts_json(headers)
 
 
@@ -220,15 +239,15 @@ def sendable(headers: Headers) -> None:
     """Of that, where JSON is sent, too."""
     answerable(headers)
     require_json(headers)
-    refuse_encoding(headers)
+    reject_content_encoding(headers)
 
 
 def unencoded(headers: Headers) -> None:
     """Of that, where JSON may be sent, or nothing."""
     answerable(headers)
-    refuse_encoding(headers)
+    reject_content_encoding(headers)
 
 
-async def _options(visit: RequestContext) -> Answer:
+async def _options(visit: RequestContext) -> Response:
     """OPTIONS of the whole server."""
-    return Answer(200, "Allow: GET, HEAD, PUT, DELETE, POST, OPTIONS\r\n", b"")
+    return Response(200, "Allow: GET, HEAD, PUT, DELETE, POST, OPTIONS\r\n", b"")

@@ -22,17 +22,17 @@ from kvstore.cluster.runtime.tasks import Tasks
 from kvstore.server.auth.audit import AuditLog
 from kvstore.server.auth.keyring import Keyring
 from kvstore.server.config.node_config import Address, NodeConfig
-from kvstore.server.http.access import Access
-from kvstore.server.http.backend import Backend, ClusterView
-from kvstore.server.http.bodies import Bodies
+from kvstore.server.http.access import AccessControl
+from kvstore.server.http.backend import ClusterView, NodeBackend
+from kvstore.server.http.bodies import BodyReader
 from kvstore.server.http.connection import HttpListener
-from kvstore.server.http.dispatch import Dispatcher, Service
-from kvstore.server.http.guard import Guard, host_name
+from kvstore.server.http.dispatch import Dispatcher, HttpService
+from kvstore.server.http.guard import RequestGuard, host_name
 from kvstore.server.http.handlers.watch import WATCHERS_MAX, Streams
-from kvstore.server.http.overload import Overload
-from kvstore.server.http.parameters import parameter_set
+from kvstore.server.http.overload import OverloadController
+from kvstore.server.http.parameters import query_parsers
 from kvstore.server.http.routes import routes
-from kvstore.server.http.slow_requests import Stories
+from kvstore.server.http.slow_requests import RequestTracer
 from kvstore.server.http.value_budget import ValueBudget
 from kvstore.server.metrics import Metrics
 
@@ -63,7 +63,7 @@ HTTPS_ONLY = ask_elsewhere("A port for HTTPS", "This port speaks TLS, and nothin
 log = structlog.get_logger()
 
 
-def allow_files(connections: int) -> None:
+def raise_open_file_limit(connections: int) -> None:
     """Raises this process's soft limit of open files to what connections and watchers need, as far as it may."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     wanted = connections + WATCHERS_MAX + FILES_KEPT_FREE
@@ -98,7 +98,7 @@ class HttpServer:
     def __init__(
         self,
         config: NodeConfig,
-        backend: Backend,
+        backend: NodeBackend,
         locks: ClusterLocks,
         view: ClusterView,
         metrics: Metrics,
@@ -108,18 +108,18 @@ class HttpServer:
         """wall_ms: Unix time in milliseconds, for dates, ages and expiry. Raises OSError of the audit log."""
         self._config = config
         connections = connections_max(config.connections_max)
-        bodies = Bodies(config.body_bytes_in_flight_max, body_timeout_s)
-        overload = Overload(config.requests_in_flight_max, connections, bodies, lambda: self._listener.opened)
-        known = parameter_set(config.consistency)
+        bodies = BodyReader(config.body_bytes_in_flight_max, body_timeout_s)
+        overload = OverloadController(config.requests_in_flight_max, connections, bodies, lambda: self._listener.opened)
+        known = query_parsers(config.consistency)
         value_bytes_max = config.value_bytes_max
         access = None
         audit = AuditLog(config.audit_log) if config.audit_log else None
         if config.root_token_file is not None:
             keyring = Keyring(config.root_token_file, lambda: backend.register(TOKENS_KEY), wall_ms)
-            access = Access(config, keyring, wall_ms)
+            access = AccessControl(config, keyring, wall_ms)
         self._tasks = Tasks()
         scheme = "https" if config.tls_cert else "http"
-        self.service = Service(
+        self.service = HttpService(
             backend,
             locks,
             view,
@@ -136,27 +136,27 @@ class HttpServer:
             ValueBudget(backend, value_bytes_max),
         )
         own_hosts = [config.http.host, *(member.host for member in config.members)]
-        guard = Guard(own_hosts, config.allowed_hosts, self._member_hosts, scheme)
+        guard = RequestGuard(own_hosts, config.allowed_hosts, self._member_hosts, scheme)
         self._streams = Streams(int(WATCHERS_SHARE * sockets_max()))
         self.routes = routes(self.service, self._streams)
         self._dispatcher = Dispatcher(self.service, guard, self.routes, config.log_level == "debug")
         self._listener = HttpListener(self._dispatcher, connections, sockets_max())
-        self._entrance: Entrance | None = None
-        self._stories: Stories | None = None
+        self._sockets: ListeningSockets | None = None
+        self._stories: RequestTracer | None = None
         self._tls: PortTls | None = None
         self._accept: Callable[[], asyncio.Protocol] = self._listener
 
     @property
     def address(self) -> Address:
         """Where it listens; raises RuntimeError before start()."""
-        if self._entrance is None:
+        if self._sockets is None:
             raise RuntimeError("the HTTP server does not listen")
-        return Address(self._config.http.host, self._entrance.port)
+        return Address(self._config.http.host, self._sockets.port)
 
-    def tell_stories(self, stories: Stories) -> None:
+    def tell_stories(self, stories: RequestTracer) -> None:
         """From now on slow and traced requests are told of."""
         self._stories = self._dispatcher.onlooker = stories
-        self.service.overload.lag.on_woken = stories.loop_was_late
+        self.service.overload.lag.on_sample = stories.loop_was_late
         self.service.metrics.counter("kvstore_slow_requests", "Those above --slow-request-s", lambda: stories.slow)
 
     async def start(self, tls: PortTls | None = None, addresses: Sequence[str] = ()) -> None:
@@ -166,7 +166,9 @@ class HttpServer:
         self._tls = tls
         if tls is not None:
             self._accept = Gathering(tls, self._listener, lambda _: HTTPS_ONLY)
-        self._entrance = await Entrance.open(self._accept, addresses or self._config.http.host, self._config.http.port)
+        self._sockets = await ListeningSockets.open(
+            self._accept, addresses or self._config.http.host, self._config.http.port
+        )
         self.service.overload.lag.start()
         if self.service.access is not None:
             self._tasks.spawn(self.service.access.keyring.run(), "read the tokens")
@@ -175,7 +177,7 @@ class HttpServer:
 
     async def give_notice(self, timeout_s: float) -> None:
         """Serves on until clients have gone elsewhere; each answer closes its connection. timeout_s: as for stop()."""
-        if self._entrance is None:
+        if self._sockets is None:
             return
         self._streams.stop()
         dispatcher = self._dispatcher
@@ -189,17 +191,17 @@ class HttpServer:
 
         Who waits for a lock is told at once to wait elsewhere.
         """
-        if self._entrance is None:
+        if self._sockets is None:
             return
-        entrance = self._entrance
-        self._entrance = None
+        entrance = self._sockets
+        self._sockets = None
         self.service.overload.lag.stop()
         self._dispatcher.draining = True
         self.service.overload.waiters.is_stopping = True
         self.service.locks.stop_waiting()
         self._streams.stop()
         self._listener.close_idle(but_newcomers=True)
-        await entrance.close_behind_all(self._accept)
+        await entrance.accept_backlog_and_close(self._accept)
         await asyncio.sleep(NEWCOMER_STEP_S)  # who was accepted in this turn is a connection in one of the next
         end_s = self._dispatcher.clock() + min(NEWCOMER_S, timeout_s)
         while self._listener.expects_request and self._dispatcher.clock() < end_s:  # noqa: ASYNC110 - this runs once
@@ -207,7 +209,7 @@ class HttpServer:
         self._listener.close_idle()
         try:
             async with asyncio.timeout(timeout_s):
-                await self._dispatcher.drained()
+                await self._dispatcher.drain()
         except TimeoutError:
             log.warning("http stops with requests under way", requests=self._dispatcher.in_flight)
         await self._listener.shutdown(CLOSE_S)
@@ -233,9 +235,11 @@ class HttpServer:
         bodies = self.service.bodies
         dispatcher = self._dispatcher
         listener = self._listener
-        holding = overload.holding
+        holding = overload.rejection_delay
         metrics.gauge(
-            "kvstore_requests_in_flight", "HTTP requests under way", lambda: overload.at_work(dispatcher.in_flight)
+            "kvstore_requests_in_flight",
+            "HTTP requests under way",
+            lambda: overload.active_requests(dispatcher.in_flight),
         )
         metrics.gauge("kvstore_lock_waiters", "Clients that wait for a lock here", lambda: overload.waiters.count)
         metrics.gauge("kvstore_body_bytes_in_flight", "Request bodies in memory", lambda: bodies.bytes_in_flight)
@@ -243,13 +247,17 @@ class HttpServer:
         metrics.gauge("kvstore_expected_wait_seconds", "How long one that begins now will take", self._waits, KIND)
         metrics.gauge("kvstore_loop_lag_seconds", "How far the event loop is behind", lambda: overload.lag.lag_s)
         metrics.counter("kvstore_requests_refused", "Requests answered overloaded", self._refused, ("reason",))
-        metrics.gauge("kvstore_refusals_held", "Refusals that wait a moment before they go out", lambda: holding.held)
-        metrics.gauge("kvstore_refusal_hold_seconds", "How long refusals are held", lambda: holding.hold_s)
-        metrics.gauge("kvstore_unread_answer_bytes", "Answers not read yet", lambda: listener.unread.bytes)
-        metrics.counter("kvstore_slow_readers_cut_off", "To make room for answers", lambda: listener.unread.cut_off)
+        metrics.gauge(
+            "kvstore_refusals_held", "Refusals that wait a moment before they go out", lambda: holding.delayed_count
+        )
+        metrics.gauge("kvstore_refusal_hold_seconds", "How long refusals are held", lambda: holding.delay_s)
+        metrics.gauge("kvstore_unread_answer_bytes", "Answers not read yet", lambda: listener.send_buffers.bytes)
+        metrics.counter(
+            "kvstore_slow_readers_cut_off", "To make room for answers", lambda: listener.send_buffers.disconnected
+        )
         metrics.gauge("kvstore_http_connections", "HTTP connections open", lambda: len(listener.open))
         metrics.counter(
-            "kvstore_http_connections_refused", "HTTP connections closed to make room", lambda: listener.refused
+            "kvstore_http_connections_refused", "HTTP connections closed to make room", lambda: listener.evicted
         )
         metrics.counter("kvstore_auth_failures", "Requests refused for their token", self._failures, ("reason",))
         streams = self._streams
@@ -272,18 +280,18 @@ class HttpServer:
 
     def _refused(self) -> Mapping[tuple[str, ...], float]:
         """By what stood against them here; what a primary refuses is its own."""
-        refused = {**self.service.overload.refused, "bodies": self.service.bodies.refused}
+        refused = {**self.service.overload.rejected, "bodies": self.service.bodies.rejected}
         return {(reason,): count for reason, count in refused.items()}
 
 
-AT_ONCE = 32
+ACCEPTS_PER_TICK = 32
 """Accepted per turn at most. All handles wake for the first one that comes, some microseconds of calls in vain."""
 BACKLOG = 4_096
 """Sockets that wait to be accepted while the loop is busy: a burst of clients that start together. Systems have limits
 of their own, such as net.core.somaxconn."""
 
 
-class Entrance:
+class ListeningSockets:
     """Where connections are accepted, several in one turn of the event loop, from open() to close().
 
     libuv accepts one connection per listening handle and turn, since most that come are alone. Under load turns are
@@ -297,13 +305,13 @@ class Entrance:
         self._servers = servers
 
     @classmethod
-    async def open(cls, make: Callable[[], asyncio.Protocol], host: str | Sequence[str], port: int) -> Entrance:
+    async def open(cls, make: Callable[[], asyncio.Protocol], host: str | Sequence[str], port: int) -> ListeningSockets:
         """make: asyncio's protocol factory. Raises OSError when the address can't be had."""
         loop = asyncio.get_running_loop()
         entrance = cls([await loop.create_server(make, host, port, backlog=BACKLOG, reuse_address=True)])
         try:
             for bound in list(entrance._servers[0].sockets):
-                for _ in range(AT_ONCE - 1):
+                for _ in range(ACCEPTS_PER_TICK - 1):
                     again = socket.socket(fileno=os.dup(bound.fileno()))
                     entrance._servers.append(await loop.create_server(make, sock=again, backlog=BACKLOG))
         except BaseException:
@@ -317,7 +325,7 @@ class Entrance:
         port: int = self._servers[0].sockets[0].getsockname()[1]
         return port
 
-    async def close_behind_all(self, make: Callable[[], asyncio.Protocol]) -> None:
+    async def accept_backlog_and_close(self, make: Callable[[], asyncio.Protocol]) -> None:
         """Closes, and lets in who is in the backlog: he would be reset, and not know what became of his request."""
         for further in self._servers[1:]:  # first, for the process may have no file to spare
             further.close()

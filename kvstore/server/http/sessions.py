@@ -10,10 +10,10 @@ from kvstore.api.validation import bad
 from kvstore.server.http.dispatch import RequestContext
 
 
-def join(visit: RequestContext, key: bytes | None = None) -> None:
+def attach(visit: RequestContext, key: bytes | None = None) -> None:
     """Takes up the request's session, if it has one, and chooses as that demands for the key. Raises BadRequest."""
-    text = visit.head.headers.get(HEADER)
-    choice = visit.choice
+    text = visit.request.headers.get(HEADER)
+    choice = visit.params
     if text is None:
         return
     try:
@@ -23,13 +23,13 @@ def join(visit: RequestContext, key: bytes | None = None) -> None:
     if key is not None:
         version = session.reserve(key)
         if version is None:
-            choice = choice.strengthened(visit.service.view.topology.majority)
-        visit.choice = replace(choice, at_least=max(choice.at_least, version or 0))
+            choice = choice.at_strong_level(visit.service.view.topology.majority)
+        visit.params = replace(choice, at_least=max(choice.at_least, version or 0))
 
 
-def refuse(visit: RequestContext) -> None:
+def reject(visit: RequestContext) -> None:
     """For many keys at once, where to ignore it would break its promise. Raises BadRequest."""
-    if HEADER in visit.head.headers:
+    if HEADER in visit.request.headers:
         raise bad(
             HEADER, "a session is for single keys and transactions; leave it out here, and ask at the strong level"
         )

@@ -27,9 +27,9 @@ from kvstore.cluster.tracing.attribution import moved, node_to_blame, shares_of
 from kvstore.cluster.tracing.tracer import Tracer
 from kvstore.errors import KvstoreError
 from kvstore.server.config.node_config import ConfigError, NodeConfig
-from kvstore.server.http.conditions import fence_of
-from kvstore.server.http.dispatch import Client, RequestContext, shown_path
-from kvstore.server.http.responses import PAGE, Answer
+from kvstore.server.http.conditions import fence_from_headers
+from kvstore.server.http.dispatch import ClientInfo, RequestContext, loggable_path
+from kvstore.server.http.responses import JSON_NO_STORE_HEADERS, Response
 from kvstore.server.tracing.request_trace import HEADER, Story, in_words
 
 if TYPE_CHECKING:
@@ -62,7 +62,7 @@ class _Ended(NamedTuple):
     to_s: float
 
 
-class Stories:
+class RequestTracer:
     """One node's: the Onlooker of its dispatcher."""
 
     def __init__(self, config: NodeConfig, tracer: Tracer) -> None:
@@ -89,9 +89,9 @@ class Stories:
                 self._stall_s, self._stall_matters_until_s = late_s, monotonic() + STALL_MATTERS_S
         self.from_s = 0.0 if self._exporter is not None else self._slow_s - self._stall_s
 
-    def over(self, visit: RequestContext, answer: Answer) -> None:
+    def over(self, visit: RequestContext, answer: Response) -> None:
         """See Onlooker."""
-        if visit.admission is None and not (visit.route and visit.head.raw_path.startswith((LOCKS, ELECTIONS))):
+        if visit.admission is None and not (visit.route and visit.request.raw_path.startswith((LOCKS, ELECTIONS))):
             return  # it was turned away, or is no work on data: a watch, a probe, a change of members
         ended = self._ended(visit, answer)
         exported = self._export(ended)
@@ -106,15 +106,15 @@ class Stories:
         if left_out is not None or (exported is not None and self._stories.take()):
             visit.service.tasks.spawn(self._tell(ended, exported, left_out), "find out where a request's time went")
 
-    async def traced(self, visit: RequestContext, answer: Answer) -> Answer:
+    async def traced(self, visit: RequestContext, answer: Response) -> Response:
         """See Onlooker. The story takes the place of a value, and joins the members of a receipt or a problem."""
-        head = visit.head
+        head = visit.request
         is_asked = head.headers[HEADER] == "true" and head.raw_path.startswith(KEYS) and head.method != "HEAD"
         if not is_asked or visit.admission is None or answer.status in (304, 400):
             return answer
         story = await self._story(self._ended(visit, answer))
         if head.method == "GET" and answer.status == 200:
-            answer.headers = PAGE + answer.headers[answer.headers.rindex("KV-Receipt:") :]
+            answer.headers = JSON_NO_STORE_HEADERS + answer.headers[answer.headers.rindex("KV-Receipt:") :]
             answer.body = b"{}"
         answer.body = msgspec.json.encode(msgspec.json.decode(answer.body) | {"trace": story})
         answer.headers += f"{HEADER}: true\r\n"
@@ -125,7 +125,7 @@ class Stories:
         if self._exporter is not None:
             await self._exporter.close()
 
-    def _ended(self, visit: RequestContext, answer: Answer) -> _Ended:
+    def _ended(self, visit: RequestContext, answer: Response) -> _Ended:
         may_have_lain = visit.started_s < self._stall_matters_until_s
         from_s = monotonic() - _quiet_s(visit.client) if may_have_lain else inf
         return _Ended(
@@ -136,8 +136,8 @@ class Stories:
         if self._exporter is None:
             return None
         visit = ended.visit
-        head = ended.visit.head
-        path = shown_path(head)
+        head = ended.visit.request
+        path = loggable_path(head)
         route = re.sub(r"^(/v1/\w+/).+", r"\1{key}" if _key_of(visit) else r"\1{name}", path)
         attributes = {
             "http.request.method": head.method,
@@ -161,7 +161,7 @@ class Stories:
 
     async def _story(self, ended: _Ended) -> Story:
         (visit, status, from_s, to_s) = ended
-        head = ended.visit.head
+        head = ended.visit.request
         began_s = min(to_s, visit.started_s + visit.at_door_s) if visit.at_door_s >= NOTICED_S else visit.started_s
         door = {"unread in the socket": (from_s, visit.started_s), "body or token awaited": (visit.started_s, began_s)}
         spans = (
@@ -192,11 +192,11 @@ class _Ration:
 
 def _log(visit: RequestContext, story: Story, left_out: int) -> None:
     shares = [share for share in story.spent if share.ms >= SHARE_MIN * story.spent[0].ms]
-    trace_id = _TRACE_ID.match(visit.head.headers.get("traceparent", ""))
+    trace_id = _TRACE_ID.match(visit.request.headers.get("traceparent", ""))
     log.warning(
         "slow request",
-        method=visit.head.method,
-        path=shown_path(visit.head),
+        method=visit.request.method,
+        path=loggable_path(visit.request),
         consistency=story.consistency,
         status=story.status,
         took_ms=round(story.took_ms, 1),
@@ -217,8 +217,8 @@ def _key_of(visit: RequestContext) -> bytes | None:
 def _keys_of(visit: RequestContext) -> Keys:
     """All that it has worked on, with the registers of its locks, its transactions and its Idempotency-Key."""
     name = getattr(visit, "name", None)
-    path = visit.head.raw_path
-    keys = set(visit.keys)
+    path = visit.request.raw_path
+    keys = set(visit.traced_keys)
     if path.startswith((LISTING, COUNT)) and name is None:
         return None
     if isinstance(name, str):
@@ -226,19 +226,19 @@ def _keys_of(visit: RequestContext) -> Keys:
     elif name is not None:
         keys.add(name)
     with suppress(KvstoreError):
-        if fence := fence_of(visit.head.headers, Level.STRONG, is_read=False):
+        if fence := fence_from_headers(visit.request.headers, Level.STRONG, is_read=False):
             keys |= {lock_key(fence.lock), RESTORE_KEY}
-    visit.keys = keys  # they may have been made as they were read, and a request may be told of twice
+    visit.traced_keys = keys  # they may have been made as they were read, and a request may be told of twice
     return frozenset(keys) or None
 
 
 def _role(visit: RequestContext, spans: tuple[Span, ...]) -> Cause:
-    is_strong_write = _key_of(visit) and visit.level == Level.STRONG and visit.head.method not in ("GET", "HEAD")
+    is_strong_write = _key_of(visit) and visit.level == Level.STRONG and visit.request.method not in ("GET", "HEAD")
     is_forwarded = any(span.what.startswith(FORWARD) for span in spans)
     return Cause.PRIMARY if is_strong_write and not is_forwarded else Cause.COORDINATOR
 
 
-def _quiet_s(client: Client) -> float:
+def _quiet_s(client: ClientInfo) -> float:
     """How long ago the client's last bytes reached this machine, read or not; 0 where the system does not say."""
     if sys.platform == "linux" and client.transport is not None and (peer := client.transport.get_extra_info("socket")):
         with suppress(OSError, ValueError, struct.error):  # it is closed

@@ -24,7 +24,7 @@ from kvstore.cluster.model.operations import Edit, Failed, Get
 from kvstore.cluster.model.requests import Found, ReadRequest
 from kvstore.cluster.runtime.byte_pool import BytePool, Reservation
 from kvstore.cluster.transactions.outcomes import Once
-from kvstore.server.http.backend import Backend, outcome_of
+from kvstore.server.http.backend import NodeBackend, await_outcome
 from kvstore.server.http.responses import Problem, overloaded
 from kvstore.storage.record import is_intent
 
@@ -54,7 +54,7 @@ Edits = Sequence[tuple[bytes, Edit]]
 class ValueBudget:
     """The budget of one node. A reservation is released when its request ends, or makes another reservation."""
 
-    def __init__(self, backend: Backend, value_bytes_max: int) -> None:
+    def __init__(self, backend: NodeBackend, value_bytes_max: int) -> None:
         self._backend = backend
         self._value_bytes_max = value_bytes_max
         self._pool = BytePool(BUDGET_BYTES)
@@ -75,13 +75,13 @@ class ValueBudget:
         else:
             return False
         if reservation is not None:
-            visit.hold(reservation)
+            visit.hold_reservation(reservation)
         return reservation is not None
 
     async def reserve_key(self, visit: RequestContext, key: bytes, sent: int = 0) -> float:
         """Reserve for a request on one key. Return the seconds that are left of its timeout. Raises Problem."""
         if self.try_reserve(visit, key, sent):
-            return visit.choice.timeout_s
+            return visit.params.timeout_s
         began_s = monotonic()
         return await self.reserve(visit, sent + (await self._sizes(visit, (key,)))[key], began_s)
 
@@ -107,7 +107,7 @@ class ValueBudget:
         may_exceed = isinstance(check_transaction(edits, lambda _: self._value_bytes_max), Failed)
         unknown = list(known.values()).count(None)
         if unknown and not may_exceed and self._try(visit, sent + sum(filter(None, known.values())), unknown):
-            return None, visit.choice.timeout_s
+            return None, visit.params.timeout_s
         sizes = await self._sizes(visit, known, quorum=may_exceed)
         read = check_transaction(edits, sizes.__getitem__)
         if isinstance(read, Failed):
@@ -122,12 +122,12 @@ class ValueBudget:
 
         Raises Problem overloaded.
         """
-        visit.hold(None)
+        visit.hold_reservation(None)
         began_s = monotonic() if began_s is None else began_s
         if size > SMALL_BYTES and not self._try(visit, size, unknown_keys=0):
             try:
-                async with asyncio.timeout(began_s + WAIT_SHARE * visit.choice.timeout_s - monotonic()):
-                    visit.hold(await self._pool.reserve(size))
+                async with asyncio.timeout(began_s + WAIT_SHARE * visit.params.timeout_s - monotonic()):
+                    visit.hold_reservation(await self._pool.reserve(size))
             except TimeoutError:
                 raise _busy() from None
         return _left_s(visit, began_s)
@@ -155,17 +155,17 @@ class ValueBudget:
                 sizes[key] = entry.size
             elif entry.size > SMALL_BYTES:
                 # A strong read waits for another transaction's intent, and replaces an expired value by a tombstone.
-                if monotonic() > began_s + WAIT_SHARE * visit.choice.timeout_s:
+                if monotonic() > began_s + WAIT_SHARE * visit.params.timeout_s:
                     raise _busy()
                 left_s = await self.reserve(visit, entry.size, began_s)
                 read = ReadRequest(key, Level.STRONG, service.view.topology.majority, left_s)
-                if not isinstance(found := await outcome_of(self._backend.begin_read, read), Found):
+                if not isinstance(found := await await_outcome(self._backend.begin_read, read), Found):
                     raise _busy()
                 sizes[key] = 0 if found.record is None else len(found.record.value or b"")
         return sizes
 
     async def _look_up(self, visit: RequestContext, keys: Collection[bytes], *, quorum: bool) -> SizeEntries:
-        return await self._backend.look_up_sizes(keys, LOOKUP_SHARE * visit.choice.timeout_s, quorum=quorum)
+        return await self._backend.look_up_sizes(keys, LOOKUP_SHARE * visit.params.timeout_s, quorum=quorum)
 
 
 def release_when_sent(
@@ -186,7 +186,7 @@ def release_when_sent(
 
 
 def _left_s(visit: RequestContext, began_s: float) -> float:
-    timeout_s = visit.choice.timeout_s
+    timeout_s = visit.params.timeout_s
     waited_s = monotonic() - began_s
     return timeout_s if waited_s < NO_WAIT_S else max(timeout_s - waited_s, (1 - WAIT_SHARE) * timeout_s)
 

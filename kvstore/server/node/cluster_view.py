@@ -149,7 +149,7 @@ class NodeView:
             "purge_held_back_by": sorted(set(cluster.tombstone_gc.held_back_by.values())),
         }
 
-    def unready(self) -> Sequence[str]:
+    def not_ready_reasons(self) -> Sequence[str]:
         """See ClusterView."""
         reasons = self._against_this_node()
         if self._is_draining():

@@ -136,7 +136,9 @@ def register_health(metrics: Metrics, view: ClusterView, vitals: Vitals) -> None
     def round_trips() -> Labelled:
         return {(name,): times.p50_ms / 1000 for name, times in vitals.round_trips().items()}
 
-    metrics.gauge("kvstore_ready", "1 while this node is fit and sees a majority", lambda: int(not view.unready()))
+    metrics.gauge(
+        "kvstore_ready", "1 while this node is fit and sees a majority", lambda: int(not view.not_ready_reasons())
+    )
     metrics.gauge("kvstore_peer_up", "1 while this node hears that member", peers, ("peer",))
     metrics.gauge("kvstore_peer_round_trip_seconds", "Median of the last ten seconds", round_trips, ("peer",))
     metrics.counter("kvstore_stalled_seconds", "The process was due to run, and did not", lambda: vitals.stalled_s)

@@ -53,8 +53,8 @@ from kvstore.cluster.watching.events import Blind, Watcher
 from kvstore.cluster.watching.service import Watch
 from kvstore.server.config.node_config import ConfigError, NodeConfig
 from kvstore.server.http.backend import Unreachable
-from kvstore.server.http.server import HttpServer, allow_files
-from kvstore.server.http.slow_requests import Stories
+from kvstore.server.http.server import HttpServer, raise_open_file_limit
+from kvstore.server.http.slow_requests import RequestTracer
 from kvstore.server.logs import configure
 from kvstore.server.metrics import Metrics
 from kvstore.server.node.allocator import return_large_blocks
@@ -167,7 +167,7 @@ class Node:
         self._view = NodeView(config, standing, self._cluster, self._transport, lambda: self._is_draining)
         self._http = HttpServer(config, self, self._cluster.locks, self._view, self.metrics, self._clock.wall_ms)
         self._measure()
-        self._http.tell_stories(Stories(config, self._cluster.tracer))
+        self._http.tell_stories(RequestTracer(config, self._cluster.tracer))
         register_tls(self.metrics, tls)
         listen = config.peer_listen or config.peer
         await self._transport.start(self._addresses.peer, listen.port, self.node_id)
@@ -178,7 +178,7 @@ class Node:
             self._tasks.spawn(self._cluster.restorer.follow_mark(), "follow the restore mark")
         self._view.has_started()
         if standing.is_member and not standing.is_founding:
-            await until(lambda: not self._view.unready(), SHUT_S, SHUT_STEP_S)
+            await until(lambda: not self._view.not_ready_reasons(), SHUT_S, SHUT_STEP_S)
         await self._http.start(tls.get(HTTP), self._addresses.http)
         self._http_address = self._http.address
         log.info("serving", http=str(config.http), peer=str(config.peer), epoch=topology.epoch, data=str(config.data))
@@ -467,7 +467,7 @@ def run(config: NodeConfig) -> int:
     gc.set_threshold(GC_OBJECTS)
     return_large_blocks()
     _wake_politely()
-    allow_files(config.connections_max)
+    raise_open_file_limit(config.connections_max)
     try:
         import uvloop  # noqa: PLC0415 - where it is installed
     except ImportError:

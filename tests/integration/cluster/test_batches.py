@@ -41,10 +41,10 @@ from kvstore.cluster.protocol.messages import (
     has_more,
 )
 from kvstore.server.auth.keyring import ANYBODY
-from kvstore.server.http.dispatch import Service
+from kvstore.server.http.dispatch import HttpService
 from kvstore.server.http.handlers import batch
 from kvstore.server.http.handlers.batch import BatchRun, parse_batch
-from kvstore.server.http.parameters import Choice
+from kvstore.server.http.parameters import QueryParams
 from tests.integration.kvstore.server.http.honest_backend import ThreeNodes
 from tests.support.in_process_cluster import MANY_KEYS, TURN_S, Cluster, Fate, Told, form_cluster
 from tests.support.message_recorder import Said, watch
@@ -350,7 +350,7 @@ async def test_a_batch_goes_on_while_some_of_it_hang() -> None:
     service = SimpleNamespace(
         backend=cluster.nodes[0], value_bytes_max=1 << 20, view=ThreeNodes(), overload=ROOM, access=None
     )
-    run = BatchRun(cast(Service, service), Choice(Level.STRONG, 2, 2, 0.5), "id", ANYBODY)
+    run = BatchRun(cast(HttpService, service), QueryParams(Level.STRONG, 2, 2, 0.5), "id", ANYBODY)
     results = await run.results(parse_batch(json.dumps(body).encode()))
     assert [result["status"] for result in results].count(200) == len(MANY_KEYS) - 2
 
@@ -393,6 +393,8 @@ async def test_operations_of_one_key_take_effect_in_their_order(seed: int, monke
                 operations.append({"op": "put", "key": key, "value": value, "create": kind == "create"})
                 expected.append((412 if is_refused else 200, None))
                 there[key] = there[key] if is_refused else value
-        run = BatchRun(cast(Service, service), Choice(Level.STRONG, 2, random.choice([2, 3]), 20.0), "id", ANYBODY)
+        run = BatchRun(
+            cast(HttpService, service), QueryParams(Level.STRONG, 2, random.choice([2, 3]), 20.0), "id", ANYBODY
+        )
         results = await run.results(parse_batch(json.dumps({"operations": operations}).encode()))
         assert [(result["status"], result.get("value")) for result in results] == expected

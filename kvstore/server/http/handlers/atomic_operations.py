@@ -40,12 +40,27 @@ from kvstore.cluster.transactions.outcomes import (
     TransactionRequest,
 )
 from kvstore.server.http import sessions
-from kvstore.server.http.backend import outcome_of
-from kvstore.server.http.bodies import refuse_encoding, stored_type
-from kvstore.server.http.conditions import NEVER, Preconditions, fence_of, narrowed, turn_of, write_condition
+from kvstore.server.http.backend import await_outcome
+from kvstore.server.http.bodies import content_type_to_store, reject_content_encoding
+from kvstore.server.http.conditions import (
+    NEVER,
+    Preconditions,
+    fence_from_headers,
+    queue_ticket_from_headers,
+    retry_condition,
+    write_condition,
+)
 from kvstore.server.http.dispatch import RequestContext
 from kvstore.server.http.idempotency import atomic_writes, batches
-from kvstore.server.http.responses import READ_FIRST, REPLAYED, Answer, Problem, json_answer, problem_of, receipt
+from kvstore.server.http.responses import (
+    READ_BEFORE_RETRY,
+    REPLAYED,
+    Problem,
+    Response,
+    failure_problem,
+    format_receipt,
+    json_response,
+)
 from kvstore.storage.ballot import version_text
 from kvstore.storage.request_log import RequestId
 
@@ -53,72 +68,72 @@ Members = dict[str, Any]
 _OPERATIONS = {Set: b"set", Add: b"add", Append: b"append", Touch: b"touch"}
 
 
-async def incr(visit: RequestContext) -> Answer:
+async def incr(visit: RequestContext) -> Response:
     """POST."""
-    if await visit.read(visit.service.value_bytes_max):
+    if await visit.read_body(visit.service.value_bytes_max):
         raise bad("body", "an increment has none; write how much to add as ?by=5")
-    return await write(visit, validation.addition(visit.choice.by, visit.choice.min, visit.choice.max))
+    return await write(visit, validation.addition(visit.params.by, visit.params.min, visit.params.max))
 
 
-async def append(visit: RequestContext) -> Answer:
+async def append(visit: RequestContext) -> Response:
     """POST."""
     return await write(visit, Append(*await _value(visit), visit.service.value_bytes_max))
 
 
-async def touch(visit: RequestContext) -> Answer:
+async def touch(visit: RequestContext) -> Response:
     """POST."""
-    await visit.read(0)
+    await visit.read_body(0)
     return await write(visit, Touch())
 
 
-async def getset(visit: RequestContext) -> Answer:
+async def getset(visit: RequestContext) -> Response:
     """POST."""
-    return await write(visit, Set(*await _value(visit), visit.choice.keep_ttl, tells_old=True))
+    return await write(visit, Set(*await _value(visit), visit.params.keep_ttl, tells_old=True))
 
 
-async def put(visit: RequestContext) -> Answer:
+async def put(visit: RequestContext) -> Response:
     """Replay a PUT. kv.py serves its first run."""
-    return await write(visit, Set(*await _value(visit), visit.choice.keep_ttl))
+    return await write(visit, Set(*await _value(visit), visit.params.keep_ttl))
 
 
-async def delete(visit: RequestContext) -> Answer:
+async def delete(visit: RequestContext) -> Response:
     """Replay a DELETE. kv.py serves its first run."""
-    await visit.read(0)
+    await visit.read_body(0)
     return await write(visit, Set(None))
 
 
 async def _value(visit: RequestContext) -> tuple[bytes, str]:
     if visit.is_replay_only:  # a body above the node's limit is read only if there is a record to compare it with
         await atomic_writes.read(visit, visit.name)
-    refuse_encoding(visit.head.headers)
-    content_type = stored_type(visit.head.headers)
-    return await visit.read(visit.value_bytes_max), content_type
+    reject_content_encoding(visit.request.headers)
+    content_type = content_type_to_store(visit.request.headers)
+    return await visit.read_body(visit.value_bytes_max), content_type
 
 
-async def write(visit: RequestContext, action: Set | Add | Append | Touch) -> Answer:
+async def write(visit: RequestContext, action: Set | Add | Append | Touch) -> Response:
     """Does that to the key in the path, on the conditions of the headers."""
     key = visit.name
-    headers = visit.head.headers
-    choice = visit.choice
+    headers = visit.request.headers
+    choice = visit.params
     condition, narrower = write_condition(headers, choice.level)
-    edit = Edit(action, condition, None, fence_of(headers, choice.level, is_read=False), choice.ttl_ms)
+    edit = Edit(action, condition, None, fence_from_headers(headers, choice.level, is_read=False), choice.ttl_ms)
     request = _request_id_of(visit, action) if narrower is None else None
     fingerprints = None if request else atomic_writes.fingerprints_of_write(visit, key, edit, narrower)
     if not ((fingerprints or request) and isinstance(action, Set)):
         validation.require_strong("change that depends on the value", choice.level, "written")
     if narrower is not None and not visit.is_replay_only:
         condition = await _narrowed(visit, narrower)
-    edit = replace(edit, condition=condition, turn=turn_of(headers) or 0, request=request)
+    edit = replace(edit, condition=condition, turn=queue_ticket_from_headers(headers) or 0, request=request)
     try:
         (result,), ended = await transact(visit, [(key, edit)], fingerprints)
     except Problem as refusal:
-        if not (request and _is_getset(action) and visit.has_record and refusal.code == "too-large"):
+        if not (request and _is_getset(action) and visit.has_idempotency_record and refusal.code == "too-large"):
             raise
         (result,), ended = await _getset_as_transaction(visit, edit, request)
     told = members_of(key, edit, result)
     told |= {"consistency": Level.STRONG, "acks": len(ended.replicas), "replicas": visit.service.view.topology.n}
     etag = "" if action == Set(None) else f'ETag: "{told["version"]}"\r\n'
-    return json_answer(told, headers=etag + header_lines(visit, ended))
+    return json_response(told, headers=etag + header_lines(visit, ended))
 
 
 def _is_getset(action: object) -> bool:
@@ -141,10 +156,10 @@ async def _getset_as_transaction(visit: RequestContext, edit: Edit, request: Req
     That refusal is logged, so every attempt of the request ends up here. The transaction's idempotency record then
     ensures that only one of them is applied, and stores the previous value outside the key's record.
     """
-    visit.has_record = False
+    visit.has_idempotency_record = False
     if visit.service.wall_ms() - request.created_ms > KEPT_MS:  # The log can outlive the idempotency record.
-        raise problem_of(Unknown(visit.choice.writes_needed, 0, (), None), "written")
-    left_s = visit.choice.timeout_s - (monotonic() - visit.started_s)
+        raise failure_problem(Unknown(visit.params.writes_needed, 0, (), None), "written")
+    left_s = visit.params.timeout_s - (monotonic() - visit.started_s)
     edit = replace(edit, request=None)
     fingerprints = atomic_writes.fingerprints_of_write(visit, visit.name, edit, None)
     return await transact(visit, [(visit.name, edit)], fingerprints, timeout_s=left_s)
@@ -152,12 +167,12 @@ async def _getset_as_transaction(visit: RequestContext, edit: Edit, request: Req
 
 async def _narrowed(visit: RequestContext, asked: Preconditions) -> Condition:
     """The version that is there, if it is one of those asked for."""
-    read = ReadRequest(visit.name, Level.STRONG, visit.service.view.topology.majority, visit.choice.timeout_s)
-    found = await outcome_of(visit.service.backend.begin_read, read)
+    read = ReadRequest(visit.name, Level.STRONG, visit.service.view.topology.majority, visit.params.timeout_s)
+    found = await await_outcome(visit.service.backend.begin_read, read)
     if not isinstance(found, Found):
-        raise problem_of(Unavailable(read.needed, 0, ()), "written")
+        raise failure_problem(Unavailable(read.needed, 0, ()), "written")
     version = found.record.version if found.record is not None and found.record.value is not None else None
-    return narrowed(asked, Conflict(version, 0, ())) or NEVER
+    return retry_condition(asked, Conflict(version, 0, ())) or NEVER
 
 
 async def transact(
@@ -168,10 +183,10 @@ async def transact(
     timeout_s: float = inf,
 ) -> tuple[list[Edited], Ended]:
     """The result of each edit. places: what a refusal says of where each stands. Raises Problem."""
-    sessions.join(visit)
-    is_optional = visit.choice.idempotency == "auto"
+    sessions.attach(visit)
+    is_optional = visit.params.idempotency == "auto"
     batches.refuse_weak_auto(visit)
-    choice = visit.choice = visit.choice.strengthened(visit.service.view.topology.majority)
+    choice = visit.params = visit.params.at_strong_level(visit.service.view.topology.majority)
     once = None if fingerprints is None else batches.once_of(visit, fingerprints)
     outcome: TransactionOutcome
     if visit.is_replay_only:
@@ -179,7 +194,7 @@ async def transact(
     else:
         too_large, left_s = await visit.service.budget.reserve_transaction(visit, edits, once)
         request = TransactionRequest(edits, choice.writes_needed, min(left_s, timeout_s), once, refusal=too_large)
-        visit.keys = chain((key for key, _ in edits), request.registers)
+        visit.traced_keys = chain((key for key, _ in edits), request.registers)
         outcome = await visit.service.backend.transact(request)
     if isinstance(outcome, NameReused):
         assert fingerprints is not None
@@ -187,7 +202,7 @@ async def transact(
     match outcome:
         case Ended(answer, replicas, is_replay):
             ended = Ended(answer, replicas[: choice.writes_needed], is_replay)  # so that each answer to it is the same
-            visit.has_record = True
+            visit.has_idempotency_record = True
         case NotYetSupported(members):
             why = f"an older version runs on {', '.join(members)}"
             detail = f"Nothing was done: {why}. Upgrade all nodes first."
@@ -196,8 +211,8 @@ async def transact(
             raise bad("idempotency", "there is no room to remember it, while a deletion needs none; send it without")
         case failure:
             done = verb_of(edit for _, edit in edits) if isinstance(failure, BadFence) else "written"
-            problem = problem_of(failure, done, unknown=batches.ASK_AGAIN if once else READ_FIRST)
-            problem.told = _receipt(visit, getattr(failure, "replicas", ()))
+            problem = failure_problem(failure, done, unknown_advice=batches.ASK_AGAIN if once else READ_BEFORE_RETRY)
+            problem.receipt = _receipt(visit, getattr(failure, "replicas", ()))
             raise problem
     if isinstance(answer, Failed):
         raise _refusal(visit, edits, answer, ended, places[answer.place])
@@ -211,8 +226,8 @@ def _refusal(
     visit: RequestContext, edits: atomic_writes.Edits, failed: Failed, ended: Ended, place: Members
 ) -> Problem:
     why = failed.why
-    problem = Problem.of(refusal_of_edit(edits[failed.place][1], why, verb_of(edit for _, edit in edits)))
-    problem.told = _receipt(visit, ended.replicas)
+    problem = Problem.from_error(refusal_of_edit(edits[failed.place][1], why, verb_of(edit for _, edit in edits)))
+    problem.receipt = _receipt(visit, ended.replicas)
     problem.headers = REPLAYED * ended.is_replay
     if isinstance(why, Conflict) and why.turn:
         place = place | {"turn": why.turn}
@@ -227,7 +242,7 @@ def header_lines(visit: RequestContext, ended: Ended) -> str:
 
 
 def _receipt(visit: RequestContext, replicas: Sequence[str]) -> str:
-    return receipt(visit.service.view, Level.STRONG, visit.choice.writes_needed, len(replicas), replicas)
+    return format_receipt(visit.service.view, Level.STRONG, visit.params.writes_needed, len(replicas), replicas)
 
 
 def members_of(key: bytes, edit: Edit, result: Edited) -> Members:

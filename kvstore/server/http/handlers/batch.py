@@ -44,22 +44,22 @@ from kvstore.errors import KvstoreError, Outcome
 from kvstore.server.auth.keyring import Caller
 from kvstore.server.auth.rights import Right
 from kvstore.server.http import sessions
-from kvstore.server.http.bodies import decode_json, refuse_ambiguity
+from kvstore.server.http.bodies import decode_json, reject_duplicate_fields
 from kvstore.server.http.conditions import IF_ABSENT, parse_fence, parse_if_match
-from kvstore.server.http.dispatch import RequestContext, Service
+from kvstore.server.http.dispatch import HttpService, RequestContext
 from kvstore.server.http.handlers.kv import choose_anew, expiry_members
 from kvstore.server.http.json_outline import outline_of
-from kvstore.server.http.parameters import Choice, parse_ttl
+from kvstore.server.http.parameters import QueryParams, parse_ttl
 from kvstore.server.http.responses import (
     HINTED,
-    Answer,
-    Extra,
     Problem,
-    document,
-    json_answer,
+    ProblemField,
+    Response,
+    batch_receipt,
+    json_response,
     key_problem,
     overloaded,
-    receipt_of_batch,
+    problem_document,
 )
 from kvstore.server.http.value_budget import BUDGET_BYTES, SMALL_BYTES
 from kvstore.server.logs import escape_key
@@ -121,7 +121,7 @@ def parse_batch(body: bytes) -> Sequence[Sent]:
     operations = decode_json(body, BatchBody).operations if at_once is None else at_once
     validation.operations(len(operations))
     if at_once is None:
-        refuse_ambiguity(outline)
+        reject_duplicate_fields(outline)
     return operations
 
 
@@ -150,7 +150,7 @@ def name_of(sent: Sent) -> Named:
         return Named()
 
 
-def parse_operation(sent: Sent, choice: Choice, value_bytes_max: int) -> ReadRequest | WriteRequest:
+def parse_operation(sent: Sent, choice: QueryParams, value_bytes_max: int) -> ReadRequest | WriteRequest:
     """The request that the operation stands for. Raises BadRequest."""
     operation = sent if isinstance(sent, WrittenOperation) else decode_json(sent, WrittenOperation)
     key = validation.key(operation.key.encode())
@@ -226,7 +226,7 @@ MORE_AT = 0.5
 """More are begun once no more than this share of those is under way. Were each to make room for the next as it ends,
 they would soon go out a few at a time, each few with messages and commits of their own."""
 
-Result = dict[str, Extra]
+Result = dict[str, ProblemField]
 Request = ReadRequest | WriteRequest
 Step = tuple[int, Request]
 """An operation: its place in the batch, and what it asks."""
@@ -239,8 +239,8 @@ class BatchRun:
 
     def __init__(
         self,
-        service: Service,
-        choice: Choice,
+        service: HttpService,
+        choice: QueryParams,
         request_id: str,
         caller: Caller,
         sizes: Mapping[bytes, int] | None = None,
@@ -303,9 +303,9 @@ class BatchRun:
                 request = parse_operation(operation, choice, value_bytes_max)
                 if (access := self._service.access) is not None:
                     right = Right.READ if type(request) is ReadRequest else Right.WRITE
-                    access.demand(self._caller, right, request.key, request.fence)
+                    access.require(self._caller, right, request.key, request.fence)
             except KvstoreError as refusal:
-                self._results[index] = self._refused(operation, Problem.of(refusal))
+                self._results[index] = self._refused(operation, Problem.from_error(refusal))
                 continue
             self._left += 1
             if type(request) is WriteRequest:
@@ -323,7 +323,7 @@ class BatchRun:
         """The result of an operation that means nothing. Its key is told where it has a text for one."""
         named = name_of(operation)
         key: Result = {"key": named.key} if isinstance(named.key, str) else {}
-        return key | document(problem, "none" if named.op == "get" else "not-applied", self._request_id)
+        return key | problem_document(problem, "none" if named.op == "get" else "not-applied", self._request_id)
 
     # -- one after another, and side by side -------------------------------------------------------------------------
 
@@ -394,7 +394,7 @@ class BatchRun:
             self._go_on()
 
         overload = self._service.overload
-        if not overload.is_in_time(overload.writes, left_s, len(some)):
+        if not overload.can_meet_deadline(overload.writes, left_s, len(some)):
             refusal = Overloaded(overload.writes.expected_s())
             on_outcomes([(place, refusal) for place in range(len(some))])
             return
@@ -411,7 +411,7 @@ class BatchRun:
             request = replace(request, timeout_s=left_s)
         overload = self._service.overload
         admission = overload.reads if isinstance(request, ReadRequest) else overload.writes
-        if request.level is Level.STRONG and not overload.is_in_time(admission, request.timeout_s):
+        if request.level is Level.STRONG and not overload.can_meet_deadline(admission, request.timeout_s):
             on_outcome(Overloaded(admission.expected_s()))
             return
         try:
@@ -466,7 +466,7 @@ class BatchRun:
             problem = error if isinstance(error, Problem) else self._fault(request, error, is_read)
             error.__traceback__ = None  # else this frame, and with it all results, would be part of a cycle
             untouched: Outcome = "none" if is_read else "not-applied"
-            return {"key": request.key.decode(), **document(problem, untouched, self._request_id)}
+            return {"key": request.key.decode(), **problem_document(problem, untouched, self._request_id)}
 
     def _fault(self, request: Request, error: Exception, is_read: bool) -> Problem:
         self._log_fault(request, error)
@@ -499,25 +499,27 @@ async def reserved_run(visit: RequestContext, operations: Sequence[Sent], sent: 
     keys = [key for name in names if type(name) is str and 0 < len(key := name.encode()) <= KEY_BYTES_MAX]
     sizes, left_s = await visit.service.budget.reserve_batch(visit, keys, sent)
     fits_at_once = sent + sum(map(sizes.__getitem__, keys)) <= BYTES_SIDE_BY_SIDE
-    choice = replace(visit.choice, timeout_s=left_s)
+    choice = replace(visit.params, timeout_s=left_s)
     return BatchRun(visit.service, choice, visit.request_id, visit.caller, None if fits_at_once else sizes)
 
 
 # -- the route ---------------------------------------------------------------------------------------------------------
 
 
-async def post_batch(visit: RequestContext) -> Answer:
+async def post_batch(visit: RequestContext) -> Response:
     """POST."""
-    sessions.refuse(visit)
-    operations = parse_batch(await visit.read(BATCH_BODY_BYTES_MAX))
+    sessions.reject(visit)
+    operations = parse_batch(await visit.read_body(BATCH_BODY_BYTES_MAX))
     choose_anew(visit)
     service = visit.service
-    choice = visit.choice
+    choice = visit.params
     run = await reserved_run(visit, operations, visit.body_bytes)
-    visit.deeds = run.deeds(operations)
-    visit.keys = chain(visit.keys, (key.encode() for one in operations if type(key := name_of(one).key) is str))
+    visit.audit_entries = run.deeds(operations)
+    visit.traced_keys = chain(
+        visit.traced_keys, (key.encode() for one in operations if type(key := name_of(one).key) is str)
+    )
     results = await run.results(operations)
-    told = receipt_of_batch(service.view, choice.level)
+    told = batch_receipt(service.view, choice.level)
     if any("hinted" in result for result in results):
         told += HINTED  # which of them, their own results say
-    return json_answer({"results": results}, headers=f"KV-Receipt: {told}\r\n")
+    return json_response({"results": results}, headers=f"KV-Receipt: {told}\r\n")

@@ -18,7 +18,7 @@ from kvstore.api import shared_calls
 from kvstore.api.paths import KEYS
 from kvstore.api.shared_calls import Call, CallResponse
 from kvstore.server.http.dispatch import RequestContext
-from kvstore.server.http.responses import NOSNIFF, Answer, Head, Problem, StraightHead
+from kvstore.server.http.responses import NOSNIFF, AnyRequest, FastRequest, Problem, Response
 
 BODY_BYTES_MAX = 4 << 20
 LINGER_S = 0.01
@@ -34,12 +34,12 @@ _encode_lines = msgspec.json.Encoder().encode_lines
 
 async def post_calls(visit: RequestContext) -> None:
     """Serve a shared request whose body may still be arriving."""
-    _SharedRequest(visit).start(await visit.read(BODY_BYTES_MAX))
+    _SharedRequest(visit).start(await visit.read_body(BODY_BYTES_MAX))
 
 
 def begin_calls(visit: RequestContext, body: bytes) -> None:
     """Serve a shared request that has arrived whole, without a task."""
-    visit.body_bytes = visit.service.bodies.take(body, BODY_BYTES_MAX)
+    visit.body_bytes = visit.service.bodies.account_for(body, BODY_BYTES_MAX)
     _SharedRequest(visit).start(body)
 
 
@@ -60,12 +60,12 @@ def _parse(body: bytes) -> list[Call]:
     return calls
 
 
-class _EndOfStream(Answer):
+class _EndOfStream(Response):
     """The last chunk of a response whose head was sent before."""
 
     __slots__ = ()
 
-    def _head_lines(self, head: Head) -> bytes:
+    def _header_block(self, head: AnyRequest) -> bytes:
         return b""
 
 
@@ -83,7 +83,7 @@ class _SharedRequest:
         """Dispatch all calls. Raises Problem."""
         visit = self._visit
         calls = _parse(body)
-        outer = visit.head.headers
+        outer = visit.request.headers
         inherited = CIMultiDict([(name, outer[name]) for name in _INHERITED if name in outer])
         parsed: dict[tuple[str, str | None], dict[Any, Any]] = {}
         # The calls have their own latencies.
@@ -95,14 +95,14 @@ class _SharedRequest:
             known: dict[Any, Any] = {}
             if call.target.startswith(KEYS) and call.headers.keys() <= {"Content-Type", "Idempotency-Key"}:
                 known = parsed.setdefault((call.method, call.headers.get("Content-Type")), known)
-            head = StraightHead(call.method, call.target, CIMultiDictProxy(headers), known)
-            visit.dispatch(head, call.body, partial(self._ended, index, call.method))
+            head = FastRequest(call.method, call.target, CIMultiDictProxy(headers), known)
+            visit.dispatch_call(head, call.body, partial(self._ended, index, call.method))
 
-    def _ended(self, index: int, method: str, answer: Answer) -> None:
+    def _ended(self, index: int, method: str, answer: Response) -> None:
         if method == "GET" and len(answer.body) > shared_calls.RESPONSE_BYTES_MAX:
             self._finished.append(CallResponse(index, shared_calls.SEND_ALONE, "", b""))
         else:
-            headers = answer.headers if answer.keep_alive else answer.headers + answer.common
+            headers = answer.headers if answer.keep_alive else answer.headers + answer.common_headers
             self._finished.append(CallResponse(index, answer.status, headers, answer.body))
         self._running -= 1
         if not self._running:
@@ -113,7 +113,7 @@ class _SharedRequest:
     def _flush(self) -> None:
         """Send the responses that are ready. HTTP/1.0 has no chunks, so there they wait for the last call."""
         self._timer = None
-        head = self._visit.head
+        head = self._visit.request
         transport = cast("asyncio.WriteTransport | None", self._visit.client.transport)
         if transport is not None and not transport.is_closing() and head.version == HttpVersion11 and head.keep_alive:
             transport.write((b"" if self._is_streaming else _STREAM_HEAD) + self._chunk())
@@ -123,9 +123,9 @@ class _SharedRequest:
         if self._timer is not None:
             self._timer.cancel()
         if self._is_streaming:
-            self._visit.tell(_EndOfStream(200, "", self._chunk() + b"0\r\n\r\n"))
+            self._visit.send(_EndOfStream(200, "", self._chunk() + b"0\r\n\r\n"))
         else:
-            self._visit.tell(Answer(200, _HEADERS, _encode_lines(self._finished)))
+            self._visit.send(Response(200, _HEADERS, _encode_lines(self._finished)))
 
     def _chunk(self) -> bytes:
         lines = _encode_lines(self._finished)

@@ -9,7 +9,7 @@ from pathlib import PurePath
 
 from kvstore.api.paths import CONSOLE
 from kvstore.server.http.dispatch import RequestContext
-from kvstore.server.http.responses import NOSNIFF, Answer
+from kvstore.server.http.responses import NOSNIFF, Response
 
 TYPES = {".html": "text/html", ".css": "text/css", ".js": "text/javascript", ".svg": "image/svg+xml"}
 POLICY = (
@@ -19,7 +19,7 @@ POLICY = (
 """Nothing from elsewhere, nothing inline, and no string ever becomes markup."""
 
 
-def pages() -> dict[str, Callable[[RequestContext], Awaitable[Answer]]]:
+def pages() -> dict[str, Callable[[RequestContext], Awaitable[Response]]]:
     """What serves each of its paths. The files are read now, so that an upgrade on disk does not mix two versions."""
     files = {
         f"{CONSOLE}/{file.name}": partial(_serve, media_type, file.read_bytes())
@@ -30,6 +30,6 @@ def pages() -> dict[str, Callable[[RequestContext], Awaitable[Answer]]]:
     return {CONSOLE: index, f"{CONSOLE}/": index, **files}
 
 
-async def _serve(media_type: str, content: bytes, visit: RequestContext) -> Answer:
+async def _serve(media_type: str, content: bytes, visit: RequestContext) -> Response:
     headers = f"Content-Type: {media_type}; charset=utf-8\r\nContent-Security-Policy: {POLICY}\r\n"
-    return Answer(200, f"{headers}{NOSNIFF}Cache-Control: no-store\r\n", content)
+    return Response(200, f"{headers}{NOSNIFF}Cache-Control: no-store\r\n", content)

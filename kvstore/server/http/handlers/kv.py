@@ -31,33 +31,33 @@ from kvstore.cluster.model.requests import (
 from kvstore.cluster.replica.replica import SCAN_VALUE_BYTES_MAX
 from kvstore.server.auth.rights import Right
 from kvstore.server.http import sessions
-from kvstore.server.http.access import Page, page_within
-from kvstore.server.http.bodies import Headers, refuse_encoding, require_acceptable, stored_type
+from kvstore.server.http.access import Page, fetch_permitted_page
+from kvstore.server.http.bodies import Headers, content_type_to_store, reject_content_encoding, require_acceptable
 from kvstore.server.http.conditions import (
     IDEMPOTENCY_KEY,
     Preconditions,
-    fence_of,
+    fence_from_headers,
     modified_s,
-    narrowed,
-    preconditions,
-    turn_of,
+    parse_preconditions,
+    queue_ticket_from_headers,
+    retry_condition,
     write_condition,
 )
-from kvstore.server.http.dispatch import RequestContext, Service
-from kvstore.server.http.guard import shared_with_origin
+from kvstore.server.http.dispatch import HttpService, RequestContext
+from kvstore.server.http.guard import cors_headers
 from kvstore.server.http.handlers import atomic_operations
 from kvstore.server.http.idempotency import batches
 from kvstore.server.http.responses import (
     HINTED,
-    JSON,
+    JSON_HEADERS,
     NOSNIFF,
-    Answer,
     Problem,
-    age,
+    Response,
+    age_field,
+    format_receipt,
     http_date,
-    json_answer,
+    json_response,
     key_problem,
-    receipt,
     version_lost_problem,
 )
 from kvstore.storage.ballot import unix_ms_of, version_text
@@ -97,7 +97,7 @@ class _Asked(NamedTuple):
 def choose_anew(visit: RequestContext) -> None:
     """While a body was on its way N may have changed, and with it what a majority is. Raises BadRequest."""
     assert visit.route is not None
-    visit.choice = visit.route.parameters.parse(visit.query, visit.service.view.topology.n)
+    visit.params = visit.route.query_parser.parse(visit.query, visit.service.view.topology.n)
 
 
 class KeyValue:
@@ -106,7 +106,7 @@ class KeyValue:
     What is made of headers is kept with them (Visit.parsed), for they come again.
     """
 
-    def __init__(self, service: Service) -> None:
+    def __init__(self, service: HttpService) -> None:
         self._service = service
         self._backend = service.backend
         self._view = service.view
@@ -115,86 +115,86 @@ class KeyValue:
 
     async def get(self, visit: RequestContext) -> None:
         """GET and HEAD."""
-        sessions.join(visit, visit.name)
+        sessions.attach(visit, visit.name)
         self.begin_get(visit, b"")
 
     def begin_get(self, visit: RequestContext, body: bytes) -> None:
         """The same without a task."""
-        choice = visit.choice
+        choice = visit.params
         at = ("read", visit.query)
-        found = visit.parsed.get(at)
+        found = visit.parse_cache.get(at)
         if found is None:
-            headers = visit.head.headers
-            found = preconditions(headers, is_read=True), fence_of(headers, choice.level, is_read=True)
-            visit.parsed[at] = found
+            headers = visit.request.headers
+            found = parse_preconditions(headers, is_read=True), fence_from_headers(headers, choice.level, is_read=True)
+            visit.parse_cache[at] = found
         condition, fence = found
         wanted = ReadRequest(visit.name, choice.level, choice.reads_needed, choice.timeout_s, fence, choice.at_least)
         if self._budget.try_reserve(visit, visit.name):
-            self._backend.begin_read(wanted, partial(visit.respond, self._told, visit, wanted, condition))
+            self._backend.begin_read(wanted, partial(visit.build_and_send, self._told, visit, wanted, condition))
         else:
-            visit.follow(self._read_in_turn(visit, wanted, condition))
+            visit.run_in_task(self._read_in_turn(visit, wanted, condition))
 
     async def _read_in_turn(self, visit: RequestContext, wanted: ReadRequest, condition: Preconditions | None) -> None:
         left_s = await self._budget.reserve_key(visit, wanted.key)
         wanted = replace(wanted, timeout_s=left_s)
-        self._backend.begin_read(wanted, partial(visit.respond, self._told, visit, wanted, condition))
+        self._backend.begin_read(wanted, partial(visit.build_and_send, self._told, visit, wanted, condition))
 
     async def put(self, visit: RequestContext) -> None:
         """PUT. What can be refused by its head is refused before its body is read."""
         asked = self._asked(visit)
         self._refuse_hot(visit, asked)
-        value = await visit.read(self._value_bytes_max)
+        value = await visit.read_body(self._value_bytes_max)
         choose_anew(visit)
-        sessions.join(visit, visit.name)
+        sessions.attach(visit, visit.name)
         self._write(visit, asked, value)
 
     def begin_put(self, visit: RequestContext, body: bytes) -> None:
         """The same without a task, of a body that is here."""
         asked = self._asked(visit)
         self._refuse_hot(visit, asked)
-        visit.body_bytes = self._service.bodies.take(body, self._value_bytes_max)
+        visit.body_bytes = self._service.bodies.account_for(body, self._value_bytes_max)
         self._write(visit, asked, body)
 
     async def delete(self, visit: RequestContext) -> None:
         """DELETE."""
-        asked = _asked(visit.head.headers, visit.choice.level, has_value=False)
+        asked = _asked(visit.request.headers, visit.params.level, has_value=False)
         self._refuse_hot(visit, asked)
-        await visit.read(0)
+        await visit.read_body(0)
         choose_anew(visit)
-        sessions.join(visit, visit.name)
+        sessions.attach(visit, visit.name)
         self._write(visit, asked, None)
 
     def _asked(self, visit: RequestContext) -> _Asked:
         at = ("put", visit.query)
-        found: _Asked | None = visit.parsed.get(at)
+        found: _Asked | None = visit.parse_cache.get(at)
         if found is None:
-            found = visit.parsed[at] = _asked(visit.head.headers, visit.choice.level, has_value=True)
+            found = visit.parse_cache[at] = _asked(visit.request.headers, visit.params.level, has_value=True)
         return found
 
     def _refuse_hot(self, visit: RequestContext, asked: _Asked) -> None:
         """Raises TooMuch for a plain strong write of a key at which too many wait."""
-        if visit.choice.level is Level.STRONG and not asked.condition.kind:
-            self._service.overload.check_key(visit.name, visit.started_s)
+        if visit.params.level is Level.STRONG and not asked.condition.kind:
+            self._service.overload.check_hot_key(visit.name, visit.started_s)
 
     def _write(self, visit: RequestContext, asked: _Asked, value: bytes | None) -> None:
-        choice = visit.choice
+        choice = visit.params
         condition, narrower, fence, content_type, turn = asked
         if choice.at_least:
             self._backend.write_above(choice.at_least)
-        has_key = bool(choice.idempotency) or IDEMPOTENCY_KEY in visit.head.headers
+        has_key = bool(choice.idempotency) or IDEMPOTENCY_KEY in visit.request.headers
         request = None
         if has_key and not choice.keep_ttl and narrower is None:
             request = batches.request_id_of(visit, b"delete" if value is None else b"put", value)
-            choice = visit.choice
+            choice = visit.params
         if choice.keep_ttl or (has_key and request is None):
             visit.body = value or b""
-            visit.follow(atomic_operations.write(visit, Set(value, content_type, choice.keep_ttl)))
+            visit.run_in_task(atomic_operations.write(visit, Set(value, content_type, choice.keep_ttl)))
             return
         level = choice.level
         needed = choice.writes_needed
         timeout_s = choice.timeout_s
         if condition.kind:
-            own = visit.client.turns.pop(visit.name, 0)
+            own = visit.client.queue_tickets.pop(visit.name, 0)
             turn = own if turn is None else turn
         wanted = WriteRequest(
             visit.name,
@@ -212,7 +212,7 @@ class KeyValue:
         if self._budget.try_reserve(visit, visit.name, len(value or b"")):
             self._begin_write(visit, wanted, narrower)
         else:
-            visit.follow(self._write_in_turn(visit, wanted, narrower))
+            visit.run_in_task(self._write_in_turn(visit, wanted, narrower))
 
     async def _write_in_turn(self, visit: RequestContext, wanted: WriteRequest, narrower: Preconditions | None) -> None:
         left_s = await self._budget.reserve_key(visit, wanted.key, len(wanted.value or b""))
@@ -220,78 +220,82 @@ class KeyValue:
 
     def _begin_write(self, visit: RequestContext, wanted: WriteRequest, narrower: Preconditions | None) -> None:
         if narrower is None:
-            self._backend.begin_write(wanted, partial(visit.respond, self._written, visit, wanted))
+            self._backend.begin_write(wanted, partial(visit.build_and_send, self._written, visit, wanted))
             return
 
         def ended(outcome: WriteOutcome) -> None:  # a function that names itself would be garbage that only gc finds
-            if (found := narrowed(narrower, outcome)) is None:
-                visit.respond(self._written, visit, wanted, outcome)
+            if (found := retry_condition(narrower, outcome)) is None:
+                visit.build_and_send(self._written, visit, wanted, outcome)
             else:
                 again = replace(wanted, condition=found)
-                self._backend.begin_write(again, lambda outcome: visit.respond(self._written, visit, wanted, outcome))
+                self._backend.begin_write(
+                    again, lambda outcome: visit.build_and_send(self._written, visit, wanted, outcome)
+                )
 
         self._backend.begin_write(wanted, ended)
 
-    def _written(self, visit: RequestContext, wanted: WriteRequest, outcome: WriteOutcome) -> Answer:
+    def _written(self, visit: RequestContext, wanted: WriteRequest, outcome: WriteOutcome) -> Response:
         level = wanted.level
         view = self._view
         if not isinstance(outcome, Written):
             problem = key_problem(view, wanted, outcome)
-            visit.has_record = wanted.request is not None and isinstance(outcome, Conflict)
+            visit.has_idempotency_record = wanted.request is not None and isinstance(outcome, Conflict)
             if isinstance(outcome, Overloaded) and not wanted.condition.kind:
-                self._service.overload.hot_keys.told(wanted.key, outcome.retry_after_s, wanted.timeout_s)
+                self._service.overload.hot_keys.record_rejection(wanted.key, outcome.retry_after_s, wanted.timeout_s)
             if isinstance(outcome, Conflict) and outcome.turn:
-                if len(visit.client.turns) >= TURNS_MAX:
-                    visit.client.turns.clear()
-                visit.client.turns[wanted.key] = outcome.turn
+                if len(visit.client.queue_tickets) >= TURNS_MAX:
+                    visit.client.queue_tickets.clear()
+                visit.client.queue_tickets[wanted.key] = outcome.turn
                 visit.has_waited = True
                 problem.fields = {**problem.fields, "turn": outcome.turn}
             raise problem
         if visit.session is not None:
             visit.session.note(wanted.key, outcome.version)
         version = version_text(outcome.version)
-        told = receipt(view, level, wanted.needed, outcome.acks, outcome.replicas)
+        told = format_receipt(view, level, wanted.needed, outcome.acks, outcome.replicas)
         if outcome.hinted:
             told += HINTED
         etag = "" if wanted.value is None else f'ETag: "{version}"\r\n'
         body = _encode(WriteReceipt(wanted.key.decode(), version, level, outcome.acks, view.topology.n))
-        return Answer(200, f"{etag}{JSON}KV-Receipt: {told}\r\n", body)
+        return Response(200, f"{etag}{JSON_HEADERS}KV-Receipt: {told}\r\n", body)
 
     def _told(
         self, visit: RequestContext, wanted: ReadRequest, condition: Preconditions | None, found: FencedReadOutcome
-    ) -> Answer:
+    ) -> Response:
         if not isinstance(found, Found):
             if isinstance(found, VersionMissing):
                 raise version_lost_problem(self._view, wanted, found, has_session=visit.session is not None)
             raise key_problem(self._view, wanted, found)
         record = found.record
         level = wanted.level
-        told = receipt(self._view, level, wanted.needed, found.acks, found.replicas)
+        told = format_receipt(self._view, level, wanted.needed, found.acks, found.replicas)
         now_ms = self._service.wall_ms()
         if record is not None and level is not Level.STRONG:
-            told += age(unix_ms_of(record.version), now_ms)
+            told += age_field(unix_ms_of(record.version), now_ms)
         if record is not None and visit.session is not None:
             visit.session.note(wanted.key, record.version)
         version = record.version if record is not None and record.value is not None else None
         try:
             if record is not None and record.value is not None:  # a condition is for what would be answered without it
-                require_acceptable(visit.head.headers, record.content_type)
+                require_acceptable(visit.request.headers, record.content_type)
             if condition is not None and not condition.is_met(version):
                 raise _no_match(version)
             if record is None or record.value is None:
                 gone = "" if record is None else f"KV-Deleted: {version_text(record.version)}\r\n"
                 raise Problem("not-found", "The key has no value.", outcome="none", headers=gone)
-            if record.version <= visit.choice.newer_than or (condition is not None and condition.is_known(version)):
-                return Answer(304, f"{_described(record, now_ms)}KV-Receipt: {told}\r\n", b"")
+            if record.version <= visit.params.newer_than or (
+                condition is not None and condition.client_has_version(version)
+            ):
+                return Response(304, f"{_described(record, now_ms)}KV-Receipt: {told}\r\n", b"")
         except Problem as problem:
-            problem.told = told
+            problem.receipt = told
             raise
         sandbox = "" if record.content_type == DEFAULT_CONTENT_TYPE else _SANDBOX
         headers = (
             f"{_described(record, now_ms)}Content-Type: {record.content_type}\r\n{sandbox}{NOSNIFF}"
             f"KV-Receipt: {told}\r\n"
         )
-        return Answer(200, headers, record.value)
+        return Response(200, headers, record.value)
 
 
 def _described(record: Record, now_ms: int) -> str:
@@ -307,11 +311,11 @@ def _asked(headers: Headers, level: Level, *, has_value: bool) -> _Asked:
     """Raises Problem."""
     require_acceptable(headers, "application/json")
     condition, narrower = write_condition(headers, level)
-    fence = fence_of(headers, level, is_read=False)
+    fence = fence_from_headers(headers, level, is_read=False)
     if not has_value:
-        return _Asked(condition, narrower, fence, "", turn_of(headers))
-    refuse_encoding(headers)
-    return _Asked(condition, narrower, fence, stored_type(headers), turn_of(headers))
+        return _Asked(condition, narrower, fence, "", queue_ticket_from_headers(headers))
+    reject_content_encoding(headers)
+    return _Asked(condition, narrower, fence, content_type_to_store(headers), queue_ticket_from_headers(headers))
 
 
 def _no_match(version: int | None) -> Problem:
@@ -326,22 +330,22 @@ def _no_match(version: int | None) -> Problem:
 Item = dict[str, str | int | float]
 
 
-async def list_keys(visit: RequestContext) -> Answer:
+async def list_keys(visit: RequestContext) -> Response:
     """GET and HEAD."""
-    choice = visit.choice
+    choice = visit.params
     (entries, following), told = await readable_page(visit, choice.after.encode(), choice.limit)
     now_ms = visit.service.wall_ms()
     page: dict[str, list[Item] | str] = {"keys": [_item(entry, choice.values, now_ms) for _, entry in entries]}
     if following is not None:
         page["next"] = following.decode()
-    return json_answer(page, headers=f"KV-Receipt: {told}\r\n{shared_with_origin(visit.head)}")
+    return json_response(page, headers=f"KV-Receipt: {told}\r\n{cors_headers(visit.request)}")
 
 
 async def readable_page(visit: RequestContext, after: bytes, limit: int) -> tuple[Page[ScanEntry], str]:
     """Of the keys below the request's prefix that its caller may read; and the receipt. Raises Problem."""
-    sessions.refuse(visit)
+    sessions.reject(visit)
     service = visit.service
-    choice = visit.choice
+    choice = visit.params
     level = choice.level
     needed = choice.reads_needed
     told = ""
@@ -356,11 +360,11 @@ async def readable_page(visit: RequestContext, after: bytes, limit: int) -> tupl
         outcome = await service.backend.list(wanted)
         if not isinstance(outcome, Listed):
             raise key_problem(service.view, wanted, outcome)
-        told = receipt(service.view, level, needed, outcome.acks, outcome.replicas)
+        told = format_receipt(service.view, level, needed, outcome.acks, outcome.replicas)
         return [(entry.key, entry) for entry in outcome.entries], outcome.next_after
 
     readable = visit.caller.rights.within(Right.READ, choice.prefix.encode())
-    return await page_within(readable, after, limit, fetch), told
+    return await fetch_permitted_page(readable, after, limit, fetch), told
 
 
 def expiry_members(record: Record, now_ms: int) -> dict[str, float]:

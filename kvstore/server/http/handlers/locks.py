@@ -23,10 +23,10 @@ from kvstore.cluster.model.locks.vote import Decision, Voted
 from kvstore.errors import KvstoreError
 from kvstore.server.auth.rights import Right
 from kvstore.server.http import bodies
-from kvstore.server.http.access import Page, page_within
-from kvstore.server.http.connection import Connection, WaitingClient, waiting_client
+from kvstore.server.http.access import Page, fetch_permitted_page
+from kvstore.server.http.connection import ServerConnection, WaitingClient, track_client
 from kvstore.server.http.dispatch import RequestContext
-from kvstore.server.http.responses import Answer, Problem, json_answer, problem_of
+from kvstore.server.http.responses import Problem, Response, failure_problem, json_response
 from kvstore.server.metrics import Metrics
 
 RENEW_UNKNOWN = "The lease may have been renewed. Renewing again is safe; until that succeeds, count the old one."
@@ -39,13 +39,13 @@ PROPOSE_UNKNOWN = (
 )
 
 Members = dict[str, Any]
-Serve = Callable[[RequestContext], Awaitable[Answer]]
+Serve = Callable[[RequestContext], Awaitable[Response]]
 
 
 def counted(metrics: Metrics, operation: str, serve: Serve) -> Serve:
     """The same, and counts how it ends."""
 
-    async def count(visit: RequestContext) -> Answer:
+    async def count(visit: RequestContext) -> Response:
         outcome = "internal"
         try:
             answer = await serve(visit)
@@ -71,83 +71,83 @@ def counted(metrics: Metrics, operation: str, serve: Serve) -> Serve:
 class Leases:
     """What can be done with a lease, in the words of locks or of elections."""
 
-    parse: Callable[[bytes], bodies.Asked]
+    parse: Callable[[bytes], bodies.LeaseRequest]
     """What somebody says who wants it."""
     holder: str
     fence: str
     """How its holder is called, and its fence."""
     shown: Callable[[outcomes.LockShown], Members]
 
-    async def take(self, visit: RequestContext) -> Answer:
+    async def take(self, visit: RequestContext) -> Response:
         """POST: takes the lease, if need be after waiting as long as its client chose."""
         asked = await visit.read_json(bodies.LOCK_BODY_BYTES_MAX, self.parse)
-        token = bodies.new_token(visit.head.headers)
+        token = bodies.new_token(visit.request.headers)
         wish = Wish(asked.owner, token_digest(token), asked.ttl_ms, asked.permits)
         visit.has_waited = asked.wait_s > 0
         if visit.has_waited and visit.is_call:
             raise bad("wait", "a call of a shared request cannot wait; send it as a request of its own")
-        with waiting_client(cast(Connection, visit.client.connection), visit.has_waited) as client:
+        with track_client(cast(ServerConnection, visit.client.connection), visit.has_waited) as client:
             outcome = await self._acquire(visit, wish, asked.wait_s, client)
             try:
                 if not client.is_here:
                     raise ConnectionResetError("the client has gone")
-                visit.confirm_caller()
+                visit.reauthenticate()
             except (ConnectionResetError, Problem):  # nobody will hear of this grant, so it is not left to run out
                 if isinstance(outcome, outcomes.LockGranted):
-                    await visit.service.locks.release(visit.name, wish.token, visit.choice.timeout_s)
+                    await visit.service.locks.release(visit.name, wish.token, visit.params.timeout_s)
                 raise
         # From here to the socket nothing else is awaited.
         if isinstance(outcome, outcomes.LockBusy):
             raise _held(outcome, wish.permits)
         if not isinstance(outcome, outcomes.LockGranted):
-            raise problem_of(outcome, "changed", unknown=_grant_unknown(wish.ttl_ms))
-        return json_answer(self._granted(visit.name, outcome, token=token), 201)
+            raise failure_problem(outcome, "changed", unknown_advice=_grant_unknown(wish.ttl_ms))
+        return json_response(self._granted(visit.name, outcome, token=token), 201)
 
-    async def renew(self, visit: RequestContext) -> Answer:
+    async def renew(self, visit: RequestContext) -> Response:
         """PUT: begins the lease of the token in the body anew."""
         token = await visit.read_json(bodies.LOCK_BODY_BYTES_MAX, bodies.parse_token)
-        outcome = await visit.service.locks.renew(visit.name, token_digest(token), visit.choice.timeout_s)
+        outcome = await visit.service.locks.renew(visit.name, token_digest(token), visit.params.timeout_s)
         if isinstance(outcome, outcomes.LockLost):
             raise lock_lost()
         if not isinstance(outcome, outcomes.LockGranted):
-            raise problem_of(outcome, "changed", unknown=RENEW_UNKNOWN)
-        return json_answer(self._granted(visit.name, outcome))
+            raise failure_problem(outcome, "changed", unknown_advice=RENEW_UNKNOWN)
+        return json_response(self._granted(visit.name, outcome))
 
-    async def release(self, visit: RequestContext) -> Answer:
+    async def release(self, visit: RequestContext) -> Response:
         """DELETE: gives back what the token in the header holds."""
-        token = bodies.token_header(visit.head.headers)
-        await visit.read(0)
-        outcome = await visit.service.locks.release(visit.name, token_digest(token), visit.choice.timeout_s)
+        token = bodies.token_from_header(visit.request.headers)
+        await visit.read_body(0)
+        outcome = await visit.service.locks.release(visit.name, token_digest(token), visit.params.timeout_s)
         if isinstance(outcome, outcomes.LockLost):
             raise lock_lost()
         if not isinstance(outcome, outcomes.LockReleased):
-            raise problem_of(outcome, "changed", unknown=RELEASE_UNKNOWN)
-        return json_answer({"name": visit.name, self.fence: outcome.fence})
+            raise failure_problem(outcome, "changed", unknown_advice=RELEASE_UNKNOWN)
+        return json_response({"name": visit.name, self.fence: outcome.fence})
 
-    async def show(self, visit: RequestContext) -> Answer:
+    async def show(self, visit: RequestContext) -> Response:
         """GET and HEAD: the lease as it stands."""
-        outcome = await visit.service.locks.show(visit.name, visit.choice.timeout_s)
+        outcome = await visit.service.locks.show(visit.name, visit.params.timeout_s)
         if not isinstance(outcome, outcomes.LockShown):
-            raise problem_of(outcome, "read")
+            raise failure_problem(outcome, "read")
         if not outcome.holders:
             raise Problem("not-held", "Nobody holds it now.", outcome="none", fence=outcome.fence)
-        return json_answer(self.shown(outcome))
+        return json_response(self.shown(outcome))
 
-    async def list_held(self, visit: RequestContext) -> Answer:
+    async def list_held(self, visit: RequestContext) -> Response:
         """GET and HEAD of all."""
-        choice = visit.choice
+        choice = visit.params
 
         async def fetch(prefix: bytes, limit: int) -> Page[outcomes.LockShown]:
             held = await visit.service.locks.list_held(prefix.decode(), choice.after or None, limit, choice.timeout_s)
             if not isinstance(held, outcomes.LocksListed):
-                raise problem_of(held, "read")
+                raise failure_problem(held, "read")
             return [(lock.name.encode(), lock) for lock in held.locks], (held.next_after or "").encode() or None
 
         visible = visit.caller.rights.within(Right.LOCK, choice.prefix.encode())
-        locks, following = await page_within(visible, choice.after.encode(), choice.limit, fetch)
+        locks, following = await fetch_permitted_page(visible, choice.after.encode(), choice.limit, fetch)
         shown = partial(_detailed, visit.service.wall_ms()) if choice.details else self.shown
         page: Members = {"locks": [shown(lock) for _, lock in locks]}
-        return json_answer(page if following is None else page | {"next": following.decode()})
+        return json_response(page if following is None else page | {"next": following.decode()})
 
     def _granted(self, name: str, grant: outcomes.LockGranted, **token: str) -> Members:
         permits = {"permits": grant.permits} if grant.permits > 1 else {}
@@ -157,12 +157,12 @@ class Leases:
     async def _acquire(
         self, visit: RequestContext, wish: Wish, wait_s: float, client: WaitingClient
     ) -> outcomes.AcquireOutcome:
-        timeout_s = visit.choice.timeout_s
+        timeout_s = visit.params.timeout_s
         now_s = asyncio.get_running_loop().time
         if not wait_s:
             return await visit.service.locks.acquire(visit.name, wish, wait_s, timeout_s, client)
-        waited_s = bodies.waited_s(visit.head.headers)
-        with visit.service.overload.waiters.place():
+        waited_s = bodies.waited_s(visit.request.headers)
+        with visit.service.overload.waiters.waiting():
             started_s = now_s()
             try:
                 return await visit.service.locks.acquire(visit.name, wish, wait_s, timeout_s, client, waited_s)
@@ -243,23 +243,23 @@ ELECTIONS = Leases(bodies.parse_campaign, "leader", "term", _leader)
 # -- votes: of several proposals one wins, once and for ever, and everyone is told the same ----------------------------
 
 
-async def propose_in_vote(visit: RequestContext) -> Answer:
+async def propose_in_vote(visit: RequestContext) -> Response:
     """POST: 201 where this proposal decided the vote, 200 where it was decided before."""
     proposal = await visit.read_json(bodies.VOTE_BODY_BYTES_MAX, bodies.parse_proposal)
-    outcome = await visit.service.locks.propose(visit.name, proposal, visit.choice.timeout_s)
+    outcome = await visit.service.locks.propose(visit.name, proposal, visit.params.timeout_s)
     if not isinstance(outcome, Voted):
-        raise problem_of(outcome, "changed", unknown=PROPOSE_UNKNOWN)
-    return json_answer(_decided(visit.name, outcome.decision), 201 if outcome.is_new else 200)
+        raise failure_problem(outcome, "changed", unknown_advice=PROPOSE_UNKNOWN)
+    return json_response(_decided(visit.name, outcome.decision), 201 if outcome.is_new else 200)
 
 
-async def show_vote(visit: RequestContext) -> Answer:
+async def show_vote(visit: RequestContext) -> Response:
     """GET and HEAD."""
-    outcome = await visit.service.locks.decision(visit.name, visit.choice.timeout_s)
+    outcome = await visit.service.locks.decision(visit.name, visit.params.timeout_s)
     if outcome is None:
         raise Problem("not-found", "The vote is not decided yet: nobody has proposed anything.", outcome="none")
     if not isinstance(outcome, Decision):
-        raise problem_of(outcome, "read")
-    return json_answer(_decided(visit.name, outcome))
+        raise failure_problem(outcome, "read")
+    return json_response(_decided(visit.name, outcome))
 
 
 def _decided(name: str, decision: Decision) -> Members:

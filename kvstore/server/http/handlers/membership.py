@@ -17,7 +17,7 @@ from kvstore.cluster.rebalancing.outcomes import ChangeRefused, ChangeUnavailabl
 from kvstore.server.config.settings import REPLICAS_MAX
 from kvstore.server.http.bodies import decode_strictly, require_json
 from kvstore.server.http.dispatch import RequestContext
-from kvstore.server.http.responses import Answer, Problem, json_answer
+from kvstore.server.http.responses import Problem, Response, json_response
 
 BODY_BYTES_MAX = 4_096
 """A name and an address fit, however they are escaped."""
@@ -107,37 +107,37 @@ STEPS: Mapping[str, type[_StepBody]] = {
 """By the last part of their paths."""
 
 
-async def stage(kind: type[_StepBody], visit: RequestContext) -> Answer:
+async def stage(kind: type[_StepBody], visit: RequestContext) -> Response:
     """POST of one of the STEPS."""
     said = await _read(visit, kind)
     step = said.step()
-    visit.deeds = [{"step": str(step)}]
+    visit.audit_entries = [{"step": str(step)}]
     return await _answer(visit.service.backend.admin.stage(step))
 
 
-async def plan(visit: RequestContext) -> Answer:
+async def plan(visit: RequestContext) -> Response:
     """GET /v1/cluster/plan."""
     return await _answer(visit.service.backend.admin.plan(), is_read=True)
 
 
-async def commit(visit: RequestContext) -> Answer:
+async def commit(visit: RequestContext) -> Response:
     """POST /v1/cluster/commit: answered once the change has begun."""
     said = await _read(visit, _Commit)
     return await _answer(visit.service.backend.admin.commit(_id("plan_id", said.plan_id)))
 
 
-async def progress(visit: RequestContext) -> Answer:
+async def progress(visit: RequestContext) -> Response:
     """GET /v1/cluster/progress."""
     return await _answer(visit.service.backend.admin.progress(), is_read=True)
 
 
-async def abort(visit: RequestContext) -> Answer:
+async def abort(visit: RequestContext) -> Response:
     """POST /v1/cluster/abort."""
     await _read(visit, _Body)
     return await _answer(visit.service.backend.admin.abort())
 
 
-async def recover(visit: RequestContext) -> Answer:
+async def recover(visit: RequestContext) -> Response:
     """POST /v1/cluster/recover: only looks, unless the loss is accepted."""
     said = await _read(visit, _Recover)
     work = visit.service.backend.admin.recover(said.accept_data_loss, _id("loss_id", said.loss_id))
@@ -147,7 +147,7 @@ async def recover(visit: RequestContext) -> Answer:
 async def _read(visit: RequestContext, kind: type[T]) -> T:
     def parse(body: bytes) -> T:
         if body:
-            require_json(visit.head.headers)
+            require_json(visit.request.headers)
         return decode_strictly(body or b"{}", kind)
 
     visit.has_waited = True  # for other members, or for a node to call
@@ -168,9 +168,9 @@ def _id(field: str, said: str | UnsetType) -> str | None:
     return None if said is UNSET else said
 
 
-async def _answer(work: Awaitable[Struct], *, is_read: bool = False) -> Answer:
+async def _answer(work: Awaitable[Struct], *, is_read: bool = False) -> Response:
     try:
-        return json_answer(await work)
+        return json_response(await work)
     except ChangeRefused as error:
         raise Problem("change-refused", str(error)) from None
     except ChangeUnavailable as error:

@@ -13,38 +13,38 @@ from kvstore.api.limits import LIST_LIMIT_MAX
 from kvstore.api.validation import bad
 from kvstore.cluster.runtime.byte_pool import in_chunks
 from kvstore.errors import Outcome
-from kvstore.server.http.conditions import refuse_conditions
+from kvstore.server.http.conditions import reject_conditions
 from kvstore.server.http.dispatch import RequestContext
 from kvstore.server.http.handlers.batch import WrittenOperation, reserved_run
 from kvstore.server.http.handlers.kv import readable_page
-from kvstore.server.http.responses import Answer, Problem, json_answer, receipt_of_batch
+from kvstore.server.http.responses import Problem, Response, batch_receipt, json_response
 
 TIME_SHARE = 0.5
 DELETED_BYTES_MAX = 64 << 20
 """The bytes of values that a delete takes from one page. Replicas load each of them, which takes time."""
 
 
-async def count(visit: RequestContext) -> Answer:
+async def count(visit: RequestContext) -> Response:
     """GET and HEAD."""
     walk = _Walk(visit)
     return walk.answer(count=sum([len(keys) async for keys in walk.pages()]))
 
 
-async def delete(visit: RequestContext) -> Answer:
+async def delete(visit: RequestContext) -> Response:
     """DELETE."""
-    if not visit.choice.prefix and not visit.choice.all:
+    if not visit.params.prefix and not visit.params.all:
         raise bad("prefix", "it is empty, and nothing was deleted; add all=true if every key is meant")
-    refuse_conditions(visit.head.headers)
-    await visit.read(0)
+    reject_conditions(visit.request.headers)
+    await visit.read_body(0)
     walk = _Walk(visit)
     deleted = 0
     try:
-        async for keys in walk.pages(None if visit.choice.limit else DELETED_BYTES_MAX):
+        async for keys in walk.pages(None if visit.params.limit else DELETED_BYTES_MAX):
             operations = [WrittenOperation("delete", key) for key in keys]
             results = await (await reserved_run(visit, operations, 0)).results(operations)
             failures = [result for result in results if result["status"] != 200]
             deleted += len(results) - len(failures)
-            visit.deeds = [{"deleted": deleted}]
+            visit.audit_entries = [{"deleted": deleted}]
             if failures:
                 worst = max(failures, key=lambda result: result["outcome"] == "unknown")
                 outcome: Outcome = "unknown" if worst["outcome"] == "unknown" else "not-applied"
@@ -60,14 +60,14 @@ async def delete(visit: RequestContext) -> Answer:
 class _Walk:
     def __init__(self, visit: RequestContext) -> None:
         self._visit = visit
-        self._after: bytes | None = visit.choice.after.encode()
+        self._after: bytes | None = visit.params.after.encode()
 
     async def pages(self, bytes_max: int | None = None) -> AsyncIterator[list[str]]:
         visit = self._visit
-        choice = self._visit.choice
+        choice = self._visit.params
         now_s = asyncio.get_running_loop().time
         while self._after is not None:
-            visit.confirm_caller()
+            visit.reauthenticate()
             (entries, self._after), _ = await readable_page(visit, self._after, choice.limit or LIST_LIMIT_MAX)
             keys = [key for key, _ in entries]
             if keys and bytes_max is not None:
@@ -78,7 +78,7 @@ class _Walk:
                 break
             visit.has_waited = True  # what it takes is no sign of overload
 
-    def answer(self, **counted: int) -> Answer:
+    def answer(self, **counted: int) -> Response:
         following = {} if self._after is None else {"next": self._after.decode()}
-        told = receipt_of_batch(self._visit.service.view, self._visit.choice.level)
-        return json_answer(counted | following, headers=f"KV-Receipt: {told}\r\n")
+        told = batch_receipt(self._visit.service.view, self._visit.params.level)
+        return json_response(counted | following, headers=f"KV-Receipt: {told}\r\n")

@@ -22,8 +22,8 @@ from aiohttp import hdrs
 
 from kvstore.cluster.model.consistency import Level, quorum_size
 from kvstore.server.http.bodies import accepts
-from kvstore.server.http.dispatch import RequestContext, Service
-from kvstore.server.http.responses import CODES, NOSNIFF, TEXTS, Answer, json_answer
+from kvstore.server.http.dispatch import HttpService, RequestContext
+from kvstore.server.http.responses import CODES, NOSNIFF, OPENAPI_JSON, Response, json_response
 from kvstore.server.metrics import VERSION
 
 EXAMPLE_URL = "http://127.0.0.1:7001"
@@ -38,20 +38,20 @@ Node = dict[str, Any]
 class Reference:
     """The pages about the interface."""
 
-    def __init__(self, service: Service) -> None:
+    def __init__(self, service: HttpService) -> None:
         self._service = service
         self.served: Mapping[str, Collection[str]] = {}
         """The methods of each path, with {key} or {name} for what follows; the table's."""
         self._document: Node = {}
         self._shape = (0, 0)
 
-    async def openapi(self, visit: RequestContext) -> Answer:
+    async def openapi(self, visit: RequestContext) -> Response:
         """GET /openapi.json."""
-        return json_answer(self._described())
+        return json_response(self._described())
 
-    async def home(self, visit: RequestContext) -> Answer:
+    async def home(self, visit: RequestContext) -> Response:
         """GET /: what this node is, and for who names text/html or text/markdown the whole reference."""
-        request = visit.head
+        request = visit.request
         document = self._described()
         accept = ",".join(request.headers.getall(hdrs.ACCEPT, ()))
         if "text/html" in accept.lower() and accepts(accept, "text/html"):
@@ -62,8 +62,8 @@ class Reference:
             page = markdown([Heading(1, "HTTP reference"), *reference(document)])
             headers = "Content-Type: text/markdown; charset=utf-8\r\n"
         else:
-            return json_answer(self._summary(), headers="Vary: Accept\r\n")
-        return Answer(200, f"{headers}{NOSNIFF}Cache-Control: no-store\r\nVary: Accept\r\n", page.encode())
+            return json_response(self._summary(), headers="Vary: Accept\r\n")
+        return Response(200, f"{headers}{NOSNIFF}Cache-Control: no-store\r\nVary: Accept\r\n", page.encode())
 
     def _described(self) -> Node:
         topology = self._service.view.topology
@@ -74,7 +74,7 @@ class Reference:
 
     def _summary(self) -> Node:
         view = self._service.view
-        reasons = view.unready()
+        reasons = view.not_ready_reasons()
         return {
             "name": "kvstore",
             "version": VERSION,
@@ -88,7 +88,7 @@ class Reference:
     def _page(self, blocks: Sequence[Block]) -> str:
         """For people: this node and its cluster, and below them the blocks."""
         view = self._service.view
-        reasons = escape("; ".join(self._service.view.unready()))
+        reasons = escape("; ".join(self._service.view.not_ready_reasons()))
         members = [f"<tr><td>{_link(one.name, one.http)}<td>{one.state}<td>{escape(one.zone)}" for one in view.members]
         subjects = [block.text for block in blocks if isinstance(block, Heading) and block.level == 2]
         return PAGE.format(
@@ -113,7 +113,7 @@ def _link(name: str, address: str | None) -> str:
 
 def describe(served: Mapping[str, Collection[str]], value_bytes_max: int, n: int, partitions: int) -> Node:
     """The document, for a cluster with n replicas of a key. served: the methods of each path, its key as {key}."""
-    document = msgspec.json.decode(TEXTS)
+    document = msgspec.json.decode(OPENAPI_JSON)
     parts = document.pop("parts") | _parts(value_bytes_max, n, partitions)
     document["info"]["version"] = VERSION
     document["paths"] = {

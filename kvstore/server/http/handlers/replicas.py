@@ -10,9 +10,9 @@ from kvstore.api.error_mapping import rfc3339
 from kvstore.api.paths import value_members
 from kvstore.cluster.coordination.reading.replica_inspector import KeyComparison, ReplicaCopy, ReplicaInspector
 from kvstore.server.auth.rights import Right
-from kvstore.server.http.access import Page, page_within
+from kvstore.server.http.access import Page, fetch_permitted_page
 from kvstore.server.http.dispatch import RequestContext
-from kvstore.server.http.responses import Answer, Problem, json_answer
+from kvstore.server.http.responses import Problem, Response, json_response
 from kvstore.storage.ballot import version_text
 from kvstore.storage.record import is_intent
 
@@ -20,11 +20,11 @@ SHOWN_BYTES_MAX = 64 * 1024
 """Of each replica's value: more than people read. Its digest is of all of it."""
 
 
-async def list_compared(visit: RequestContext) -> Answer:
+async def list_compared(visit: RequestContext) -> Response:
     """GET /v1/replicas."""
     copies = _copies(visit)
-    choice = visit.choice
-    after = visit.choice.after.encode()
+    choice = visit.params
+    after = visit.params.after.encode()
     unheard: set[str] = set()
 
     async def fetch(prefix: bytes, limit: int) -> Page[KeyComparison]:
@@ -33,18 +33,18 @@ async def list_compared(visit: RequestContext) -> Answer:
         return [(one.key, one) for one in page.keys], page.next_after
 
     readable = visit.caller.rights.within(Right.READ, choice.prefix.encode())
-    found, following = await page_within(readable, after, choice.limit, fetch)
+    found, following = await fetch_permitted_page(readable, after, choice.limit, fetch)
     live = [one for _, one in found if any(copy.state == "value" for copy in one.copies)]
     shown = [_key(one) for one in live if one.agreement == "different" or not choice.different]
     told = {"keys": shown, "compared": len(live), "unheard": sorted(unheard)}
-    return json_answer(told if following is None else told | {"next": following.decode()})
+    return json_response(told if following is None else told | {"next": following.decode()})
 
 
-async def show_values(visit: RequestContext) -> Answer:
+async def show_values(visit: RequestContext) -> Response:
     """GET /v1/replicas/values. The key is a parameter, for browsers can't send `..` in a path."""
     copies = _copies(visit)
-    left_s = await visit.service.budget.reserve_key(visit, visit.choice.key)
-    return json_answer(_key(await copies.inspect_key(visit.choice.key, left_s)))
+    left_s = await visit.service.budget.reserve_key(visit, visit.params.key)
+    return json_response(_key(await copies.inspect_key(visit.params.key, left_s)))
 
 
 def _copies(visit: RequestContext) -> ReplicaInspector:

@@ -22,7 +22,7 @@ from kvstore.server.auth import tokens
 from kvstore.server.auth.rights import Right
 from kvstore.server.http.bodies import decode_json, decode_strictly
 from kvstore.server.http.dispatch import RequestContext
-from kvstore.server.http.responses import Answer, Problem, json_answer
+from kvstore.server.http.responses import Problem, Response, json_response
 from kvstore.storage.record import Record
 
 PLACE_BYTES_MAX = 4 * KEY_BYTES_MAX
@@ -34,14 +34,14 @@ class _Place(Struct, forbid_unknown_fields=True):
     after: Annotated[bytes, Meta(max_length=KEY_BYTES_MAX)] = b""
 
 
-async def take(visit: RequestContext) -> Answer:
+async def take(visit: RequestContext) -> Response:
     """POST /v1/snapshots."""
-    await visit.read(PLACE_BYTES_MAX)
+    await visit.read_body(PLACE_BYTES_MAX)
     with _reading():
-        return json_answer(await visit.service.backend.snapshots.take(), 201)
+        return json_response(await visit.service.backend.snapshots.take(), 201)
 
 
-async def read(visit: RequestContext) -> Answer:
+async def read(visit: RequestContext) -> Response:
     """POST of one: its next page."""
     place = await visit.read_json(PLACE_BYTES_MAX, lambda body: decode_strictly(body, _Place))
     visit.has_waited = True
@@ -57,7 +57,7 @@ async def read(visit: RequestContext) -> Answer:
         elif any(key.startswith(prefixes) for key in page.records):
             lacks.append(f"{what}, for which its token needs `--allow {right}`")
     entries = [Entry.of(key, record) for key, record in page.records.items() if _is_shown(key, record, shown)]
-    return json_answer(Page(entries, page.last, sum(one.value is not None for one in page.records.values()), lacks))
+    return json_response(Page(entries, page.last, sum(one.value is not None for one in page.records.values()), lacks))
 
 
 def _is_shown(key: bytes, record: Record, registers: tuple[bytes, ...]) -> bool:
@@ -66,12 +66,12 @@ def _is_shown(key: bytes, record: Record, registers: tuple[bytes, ...]) -> bool:
     return decision_of(record).is_needed if key.startswith(DECISIONS) else key.startswith(registers)
 
 
-async def drop(visit: RequestContext) -> Answer:
+async def drop(visit: RequestContext) -> Response:
     """DELETE."""
-    await visit.read(0)
+    await visit.read_body(0)
     with _reading():
-        visit.service.backend.snapshots.drop(visit.name, is_saved=visit.choice.saved)
-    return json_answer({})
+        visit.service.backend.snapshots.drop(visit.name, is_saved=visit.params.saved)
+    return json_response({})
 
 
 @contextmanager
@@ -85,13 +85,13 @@ def _reading() -> Iterator[None]:
         raise Problem("quorum-unavailable", detail) from None
 
 
-async def restore(visit: RequestContext) -> Answer:
+async def restore(visit: RequestContext) -> Response:
     """POST /v1/restore."""
     backend = visit.service.backend
     limit = visit.service.value_bytes_max
     part = await visit.read_json(BATCH_BYTES_MAX + limit, lambda body: decode_json(body, Part))
     rows = _check(part, limit)
-    visit.deeds = [{"restored": len(part.entries)}]
+    visit.audit_entries = [{"restored": len(part.entries)}]
     visit.has_waited = True
     try:
         await backend.restoring.take(part)
@@ -104,15 +104,15 @@ async def restore(visit: RequestContext) -> Answer:
         raise Problem("quorum-unavailable", f"{detail} No key was written.") from None
     except Refusal as why:
         raise Problem("restore-refused", f"{why}. {_meaning_of_refusal(part)}.") from None
-    return json_answer({})
+    return json_response({})
 
 
-async def accept_partial(visit: RequestContext) -> Answer:
+async def accept_partial(visit: RequestContext) -> Response:
     """POST /v1/restore/accept-partial: end an unfinished restore, and serve what it has written."""
-    await visit.read(PLACE_BYTES_MAX)
+    await visit.read_body(PLACE_BYTES_MAX)
     visit.has_waited = True
     try:
-        return json_answer({"accepted": await visit.service.backend.restoring.accept_partial()})
+        return json_response({"accepted": await visit.service.backend.restoring.accept_partial()})
     except (TooFew, NotChanged):
         raise Problem("quorum-unavailable", "Too few members are reachable, and nothing was changed.") from None
     except RegisterError:

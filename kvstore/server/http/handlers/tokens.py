@@ -21,7 +21,7 @@ from kvstore.server.auth.tokens import Token
 from kvstore.server.http.bodies import decode_strictly
 from kvstore.server.http.dispatch import RequestContext
 from kvstore.server.http.parameters import duration_ms
-from kvstore.server.http.responses import Answer, Failure, Problem, json_answer, problem_of
+from kvstore.server.http.responses import Failure, Problem, Response, failure_problem, json_response
 
 BODY_BYTES_MAX = 16_384
 GRANTS_MAX = 32
@@ -37,7 +37,7 @@ class _Wanted(Struct, forbid_unknown_fields=True):
     expires: str | None = None
 
 
-async def create(visit: RequestContext) -> Answer:
+async def create(visit: RequestContext) -> Response:
     """POST: the only answer that has the token itself."""
     wanted = await visit.read_json(BODY_BYTES_MAX, lambda body: decode_strictly(body, _Wanted))
     name = _checked(wanted.name)
@@ -47,46 +47,48 @@ async def create(visit: RequestContext) -> Answer:
         grants = tuple(dict.fromkeys(map(Grant.parse, wanted.allow)))
     except ValueError as wrong:
         raise bad("allow", str(wrong)) from None
-    visit.deeds = [{"name": name, "allow": list(map(str, grants))}]
+    visit.audit_entries = [{"name": name, "allow": list(map(str, grants))}]
     if access is not None and (beyond := _beyond(caller, grants)) is not None:
-        raise access.lacking(caller, Grant(Right.ADMIN, beyond.prefix))
+        raise access.permission_denied(caller, Grant(Right.ADMIN, beyond.prefix))
     secret = tokens.new_secret()
     now_ms = visit.service.wall_ms()
     ends = (caller.expires_ms, None if wanted.expires is None else now_ms + _lifetime_ms(wanted.expires))
     token = Token(name, tokens.digest_of(secret), grants, now_ms, caller.name, min(filter(None, ends), default=None))
     with _table(visit, "changed", MADE_UNKNOWN) as register:
-        await tokens.add(register, token, visit.choice.timeout_s)
-    return json_answer(_shown(token, now_ms) | {"token": secret}, 201)
+        await tokens.add(register, token, visit.params.timeout_s)
+    return json_response(_shown(token, now_ms) | {"token": secret}, 201)
 
 
-async def list_all(visit: RequestContext) -> Answer:
+async def list_all(visit: RequestContext) -> Response:
     """GET and HEAD: those that who asks could have made."""
     with _table(visit, "read") as register:
-        rows = sorted(tokens.decode(await register.read(visit.choice.timeout_s)), key=lambda row: row.name)
+        rows = sorted(tokens.decode(await register.read(visit.params.timeout_s)), key=lambda row: row.name)
     now_ms = visit.service.wall_ms()
-    return json_answer({"tokens": [_shown(row, now_ms) for row in rows if not _beyond(visit.caller, row.grants)]})
+    return json_response({"tokens": [_shown(row, now_ms) for row in rows if not _beyond(visit.caller, row.grants)]})
 
 
-async def revoke(visit: RequestContext) -> Answer:
+async def revoke(visit: RequestContext) -> Response:
     """DELETE. The node that answers refuses the token from then on."""
     name = _checked(visit.name)
     service = visit.service
-    await visit.read(0)
+    await visit.read_body(0)
     with _table(visit, "changed", REVOKED_UNKNOWN) as register:
         gone = await tokens.remove(
-            register, lambda row: row.name == name and not _beyond(visit.caller, row.grants), visit.choice.timeout_s
+            register, lambda row: row.name == name and not _beyond(visit.caller, row.grants), visit.params.timeout_s
         )
     if gone is None:
         raise Problem("not-found", "No token has that name, among those that `kvstore token list` shows you.")
     if service.access is not None:
         await service.access.keyring.next_reading()
-    return json_answer(_shown(gone, service.wall_ms()))
+    return json_response(_shown(gone, service.wall_ms()))
 
 
-async def whoami(visit: RequestContext) -> Answer:
+async def whoami(visit: RequestContext) -> Response:
     """GET and HEAD."""
     name, rights, ends_ms = visit.caller
-    return json_answer({"name": name, "allow": [*map(str, rights.grants)], "expires_at": ends_ms and rfc3339(ends_ms)})
+    return json_response(
+        {"name": name, "allow": [*map(str, rights.grants)], "expires_at": ends_ms and rfc3339(ends_ms)}
+    )
 
 
 def _beyond(caller: Caller, grants: tuple[Grant, ...]) -> Grant | None:
@@ -115,7 +117,7 @@ def _table(visit: RequestContext, done: str, unknown: str = "") -> Iterator[Regi
     try:
         yield visit.service.backend.register(TOKENS_KEY)
     except RegisterError as error:
-        raise problem_of(cast(Failure, error.why), done, unknown=unknown) from None
+        raise failure_problem(cast(Failure, error.why), done, unknown_advice=unknown) from None
 
 
 def _shown(token: Token, now_ms: int) -> dict[str, object]:

@@ -16,13 +16,13 @@ from kvstore.cluster.model.requests import ALWAYS
 from kvstore.errors import KvstoreError
 from kvstore.server.auth.rights import Right
 from kvstore.server.http.bodies import decode_strictly
-from kvstore.server.http.conditions import IF_ABSENT, IF_EXISTS, parse_if_match, refuse_conditions
+from kvstore.server.http.conditions import IF_ABSENT, IF_EXISTS, parse_if_match, reject_conditions
 from kvstore.server.http.dispatch import RequestContext
 from kvstore.server.http.handlers.atomic_operations import Members, header_lines, members_of, transact
 from kvstore.server.http.handlers.batch import WrittenOperation, condition_in, fence_in, refuse_fields, value_in
 from kvstore.server.http.idempotency import atomic_writes
 from kvstore.server.http.parameters import parse_ttl
-from kvstore.server.http.responses import Answer, Problem, json_answer
+from kvstore.server.http.responses import Problem, Response, json_response
 
 _VALUE = ("value", "value_base64", "content_type", "ttl")
 _FIELDS = {
@@ -97,14 +97,14 @@ class _Body(Struct, forbid_unknown_fields=True):
     operations: tuple[_Operation, ...] = ()
 
 
-async def post_txn(visit: RequestContext) -> Answer:
+async def post_txn(visit: RequestContext) -> Response:
     """POST."""
-    validation.require_strong("transaction", visit.choice.level, "written")
-    refuse_conditions(visit.head.headers)
-    edits, places = _parse(visit, await visit.read(BATCH_BODY_BYTES_MAX))
+    validation.require_strong("transaction", visit.params.level, "written")
+    reject_conditions(visit.request.headers)
+    edits, places = _parse(visit, await visit.read_body(BATCH_BODY_BYTES_MAX))
     results, ended = await transact(visit, edits, atomic_writes.fingerprints_of_transaction(visit, edits), places)
     told = [members_of(*one, result) for one, result in zip(edits, results, strict=True) if one[1].action is not None]
-    return json_answer({"results": told}, headers=header_lines(visit, ended))
+    return json_response({"results": told}, headers=header_lines(visit, ended))
 
 
 def _parse(visit: RequestContext, body: bytes) -> tuple[list[tuple[bytes, Edit]], list[Members]]:
@@ -117,11 +117,11 @@ def _parse(visit: RequestContext, body: bytes) -> tuple[list[tuple[bytes, Edit]]
     edits = [_edit(visit, one, place) for one, place in zip(written, places, strict=True)]
     validation.transaction(edits)
     check_sent(bytes_sent(edit for _, edit in edits))
-    visit.deeds = [{"method": one.op.upper(), "right": _rights(one.op)[0], "key": one.key} for one in written]
+    visit.audit_entries = [{"method": one.op.upper(), "right": _rights(one.op)[0], "key": one.key} for one in written]
     if (access := visit.service.access) is not None:
         for one, (key, edit) in zip(written, edits, strict=True):
             for right in _rights(one.op):
-                access.demand(visit.caller, right, key, edit.fence)
+                access.require(visit.caller, right, key, edit.fence)
     return edits, places
 
 

@@ -17,11 +17,11 @@ from kvstore.api.paths import value_members
 from kvstore.cluster.watching.events import Blind, Event
 from kvstore.cluster.watching.service import Watch
 from kvstore.server.auth.rights import Right
-from kvstore.server.http.connection import Connection, waiting_client
+from kvstore.server.http.connection import ServerConnection, track_client
 from kvstore.server.http.dispatch import RequestContext
 from kvstore.server.http.event_source import STREAM_HEADERS
-from kvstore.server.http.guard import shared_with_origin
-from kvstore.server.http.responses import Answer, Problem, overloaded
+from kvstore.server.http.guard import cors_headers
+from kvstore.server.http.responses import Problem, Response, overloaded
 from kvstore.storage.ballot import version_text
 
 WATCHERS_MAX = 20_000
@@ -55,17 +55,17 @@ class Streams:
         self._encoded: dict[bool, bytes] = {}
         """The last event, with its value and without."""
 
-    async def serve(self, visit: RequestContext) -> Answer:
+    async def serve(self, visit: RequestContext) -> Response:
         """GET and HEAD."""
-        if visit.head.method == "HEAD":
-            return Answer(200, STREAM_HEADERS, b"")
+        if visit.request.method == "HEAD":
+            return Response(200, STREAM_HEADERS, b"")
         if len(self.open) >= self._count_max:
             raise overloaded(f"{self._count_max:,} watch at this node already, which is all it can take. Ask another.")
         stream = Stream(self, visit)
         service = visit.service
         self.open[stream] = None
         self._looking = service.tasks.keep_running(self._looking, self._look, "look after watchers")
-        service.overload.beginning_watches += 1
+        service.overload.starting_watches += 1
         try:
             if self._is_stopping:
                 raise Blind(STOPPING)
@@ -74,7 +74,7 @@ class Streams:
             detail = f"Nothing can be watched here now: {blind}. Ask another node."
             raise Problem("quorum-unavailable", detail, close=True) from None
         finally:
-            service.overload.beginning_watches -= 1
+            service.overload.starting_watches -= 1
             if stream.watch is None:
                 del self.open[stream]
         return stream
@@ -121,17 +121,17 @@ class Streams:
                 stream.look()
 
 
-class Stream(Answer):
+class Stream(Response):
     """An answer without an end, and the Watcher whose events it bears."""
 
     def __init__(self, streams: Streams, visit: RequestContext) -> None:
-        super().__init__(200, STREAM_HEADERS + shared_with_origin(visit.head), b"")
+        super().__init__(200, STREAM_HEADERS + cors_headers(visit.request), b"")
         self._streams = streams
         self._visit = visit
         self.keep_alive = False
-        self._connection = cast(Connection, visit.request.protocol)
-        self.wants_values = visit.choice.values
-        self._is_chunked = visit.head.version == HttpVersion11
+        self._connection = cast(ServerConnection, visit.aiohttp_request.protocol)
+        self.wants_values = visit.params.values
+        self._is_chunked = visit.request.version == HttpVersion11
         self._sees_all = visit.caller.name is None
         self.watch: Watch | None = None
         self.is_due = self._is_flowing = self._was_reset = self._resumes = False
@@ -145,9 +145,9 @@ class Stream(Answer):
     async def begin(self) -> None:
         """From now on events are kept for it. Raises Blind."""
         visit = self._visit
-        choice = self._visit.choice
-        self._connection.become_stream(lambda: self._streams.flush_soon(self))
-        after = visit.head.headers.get("Last-Event-ID") or choice.after
+        choice = self._visit.params
+        self._connection.start_stream(lambda: self._streams.flush_soon(self))
+        after = visit.request.headers.get("Last-Event-ID") or choice.after
         self._resumes = bool(after)
         self.watch = await visit.service.backend.watch(choice.prefix.encode(), after, self, choice.timeout_s)
         self._keep(f"retry: 500\nid: {self.watch.id()}\n\n".encode())
@@ -156,11 +156,11 @@ class Stream(Answer):
         """See Answer."""
         assert self.watch is not None
         try:
-            with waiting_client(self._connection, waits=True) as client:
+            with track_client(self._connection, waits=True) as client:
                 client.when_gone(lambda: self.end("its client has gone"))
                 framing = "Transfer-Encoding: chunked\r\n" if self._is_chunked else ""
                 self._write(
-                    f"HTTP/1.1 200 OK\r\n{self.headers}{framing}Connection: close\r\n{self.common}\r\n".encode()
+                    f"HTTP/1.1 200 OK\r\n{self.headers}{framing}Connection: close\r\n{self.common_headers}\r\n".encode()
                 )
                 self._is_flowing = True
                 self.flush()
@@ -219,7 +219,7 @@ class Stream(Answer):
     def look(self) -> None:
         """At its token, at how its reader keeps up, and at how long it has been quiet."""
         try:
-            self._visit.confirm_caller()
+            self._visit.reauthenticate()
         except Problem:
             self.end("the token is not valid any more, or this node can't confirm that it is")
         self._slow_looks = self._slow_looks + 1 if self._backlog_bytes > BACKLOG_BYTES_MAX else 0
@@ -249,7 +249,7 @@ class Stream(Answer):
                 self._streams.flush_soon(self)
         elif self._quiet_looks >= QUIET_LOOKS:
             # A browser hides comments from its page, so a page has to ask for an event.
-            alive = 'event: alive\ndata: {"kind":"alive"}' if self._visit.choice.heartbeat else ": alive"
+            alive = 'event: alive\ndata: {"kind":"alive"}' if self._visit.params.heartbeat else ": alive"
             self._send(f"{alive}\nid: {self.watch.id()}\n\n".encode())
 
     def _keep(self, data: bytes) -> None:

@@ -19,7 +19,7 @@ from kvstore.server.http.conditions import Preconditions
 from kvstore.server.http.dispatch import RequestContext
 from kvstore.server.http.idempotency import batches
 from kvstore.server.http.idempotency.replays import NoRecord, read_record
-from kvstore.server.http.responses import Problem, reused
+from kvstore.server.http.responses import Problem, idempotency_key_reused
 
 Edits = Sequence[tuple[bytes, Edit]]
 
@@ -54,7 +54,7 @@ async def read(visit: RequestContext, first_key: bytes) -> NameReused:
     found = await read_record(visit, batches.once_of(visit).register(first_key, visit.service.view.topology.partitions))
     if (verdict := decision_of(found.record).verdict) is None:  # the register lists only aborted attempts
         raise NoRecord
-    visit.has_record = True
+    visit.has_idempotency_record = True
     return NameReused(verdict, found.replicas)
 
 
@@ -62,11 +62,11 @@ def replay(visit: RequestContext, found: NameReused, request: Fingerprints, edit
     """Return the recorded outcome if the verdict belongs to this request. Raises Problem otherwise."""
     verdict = found.verdict
     answer = found.verdict.answer
-    visit.has_record = visit.is_compared = True
+    visit.has_idempotency_record = visit.is_fingerprint_compared = True
     match = request.match(verdict.versioned_fingerprint, verdict.fingerprint)
     if match is FingerprintMatch.SAME:
         return Ended(answer, found.replicas, is_replay=True)
     if match is FingerprintMatch.UNSURE and isinstance(answer, Applied) and len(answer.results) == edit_count:
         error = incomparable_record_error()
         raise Problem(error.code, error.detail, outcome="unknown")
-    raise reused()
+    raise idempotency_key_reused()

@@ -29,12 +29,12 @@ from kvstore.cluster.model.intents import DECISION_TYPE, VERDICT_KEPT_MS
 from kvstore.cluster.model.keys import REGISTER
 from kvstore.cluster.transactions.outcomes import Once
 from kvstore.errors import KvstoreError
-from kvstore.server.http.access import secret_in
-from kvstore.server.http.backend import MemberState, outcome_of
+from kvstore.server.http.access import secret_from_authorization
+from kvstore.server.http.backend import MemberState, await_outcome
 from kvstore.server.http.conditions import IDEMPOTENCY_KEY, IF_ABSENT
 from kvstore.server.http.dispatch import RequestContext
 from kvstore.server.http.idempotency.replays import Serve, read_record
-from kvstore.server.http.responses import REPLAYED, Answer, Problem, problem_of, reused
+from kvstore.server.http.responses import REPLAYED, Problem, Response, failure_problem, idempotency_key_reused
 from kvstore.storage.request_log import RequestId
 
 ASK_AGAIN = "It may be applied, now or later: send the same again, with the same Idempotency-Key, to find out."
@@ -49,18 +49,18 @@ _NO_FINGERPRINTS = Fingerprints(b"", b"")
 
 def has_key(visit: RequestContext) -> bool:
     """Return whether the request has an idempotency key, or says that it has one."""
-    return IDEMPOTENCY_KEY in visit.head.headers or bool(visit.choice.idempotency)
+    return IDEMPOTENCY_KEY in visit.request.headers or bool(visit.params.idempotency)
 
 
 def once_of(visit: RequestContext, request: Fingerprints = _NO_FINGERPRINTS) -> Once:
     """Identify a request that has an idempotency key. Each token has its own keys. Raises BadRequest."""
-    keys = visit.head.headers.getall(IDEMPOTENCY_KEY, ())
+    keys = visit.request.headers.getall(IDEMPOTENCY_KEY, ())
     if len(keys) != 1 or not _KEY.fullmatch(key := keys[0].strip('"')):
         raise bad(IDEMPOTENCY_KEY, "give one, of 1 to 255 ASCII characters, such as a UUID")
-    is_unique = visit.choice.idempotency == "auto" or key.startswith(RANDOM_KEY)
+    is_unique = visit.params.idempotency == "auto" or key.startswith(RANDOM_KEY)
     # By the token as it is sent, not by its name: nodes that don't ask for tokens yet must come to the same.
-    secret = secret_in(visit.head.headers.get("Authorization", ""))
-    if visit.head.raw_path.startswith(GETSET) and request_ids.parse(key, 0) is not None:
+    secret = secret_from_authorization(visit.request.headers.get("Authorization", ""))
+    if visit.request.raw_path.startswith(GETSET) and request_ids.parse(key, 0) is not None:
         secret = ""  # A request id does not depend on the token, so its retry may come with a renewed one.
     name = msgpack.encode((key, secret))
     return Once(name, request.legacy, is_unique, request.versioned)
@@ -71,13 +71,13 @@ def request_id_of(visit: RequestContext, operation: bytes, value: bytes | None =
 
     Such a write is strong, and its result is kept in the key's own request log instead of an idempotency record.
     """
-    key = visit.head.headers.get(IDEMPOTENCY_KEY, "").strip('"')
+    key = visit.request.headers.get(IDEMPOTENCY_KEY, "").strip('"')
     if (request := request_ids.parse(key, zlib.crc32(value or b"", zlib.crc32(operation)))) is None:
         return None
     view = visit.service.view
-    if visit.choice.level is not Level.STRONG:
+    if visit.params.level is not Level.STRONG:
         refuse_weak_auto(visit)
-        visit.choice = visit.choice.strengthened(view.topology.majority)
+        visit.params = visit.params.at_strong_level(view.topology.majority)
     if not view.supports_request_ids():
         raise bad("idempotency", "a member runs an older release, which has no request logs; use another key")
     return request
@@ -85,7 +85,7 @@ def request_id_of(visit: RequestContext, operation: bytes, value: bytes | None =
 
 def refuse_weak_auto(visit: RequestContext) -> None:
     """To be remembered takes a majority, which nobody has asked for there. Raises BadRequest."""
-    if visit.choice.idempotency in ("auto", request_ids.LOGGED) and visit.choice.level is not Level.STRONG:
+    if visit.params.idempotency in ("auto", request_ids.LOGGED) and visit.params.level is not Level.STRONG:
         raise bad("idempotency", "only strong writes are remembered; send it without")
 
 
@@ -110,15 +110,15 @@ class _Note(Struct, array_like=True):
 def remembered(serve: Serve, body_bytes_max: int) -> Serve:
     """The same, at most once for each Idempotency-Key."""
 
-    async def serve_once(visit: RequestContext) -> Answer:
-        if not has_key(visit) or visit.head.method in ("GET", "HEAD"):
+    async def serve_once(visit: RequestContext) -> Response:
+        if not has_key(visit) or visit.request.method in ("GET", "HEAD"):
             return await serve(visit)
-        visit.body = await visit.read(body_bytes_max)
+        visit.body = await visit.read_body(body_bytes_max)
         refuse_weak_auto(visit)
         memory = _Memory(visit, _fingerprints_of(visit, visit.body))
         if visit.is_replay_only:
             return await memory.replay()
-        if visit.head.raw_path.startswith(BATCH):  # only a batch records a large response, which a retry loads
+        if visit.request.raw_path.startswith(BATCH):  # only a batch records a large response, which a retry loads
             await visit.service.budget.reserve_key(visit, memory.key)
         return await memory.claim() or await memory.keep(serve)
 
@@ -126,8 +126,8 @@ def remembered(serve: Serve, body_bytes_max: int) -> Serve:
 
 
 def _fingerprints_of(visit: RequestContext, body: bytes) -> Fingerprints:
-    head = visit.head
-    choice = visit.choice
+    head = visit.request
+    choice = visit.params
     path = head.raw_path.partition("?")[0]
     page = (choice.prefix, choice.after, choice.limit, choice.all) if path == LISTING else None
     request = legacy.HttpRequest(head.method, path, head.headers.get("KV-Lock-Token"), page, body)
@@ -145,27 +145,29 @@ class _Memory:
         self._request = request
         self._backend = visit.service.backend
         self.key = REGISTER + b"answer/" + blake2b(once_of(visit).name, digest_size=16).hexdigest().encode()
-        visit.keys = (self.key,)
+        visit.traced_keys = (self.key,)
         run = secrets.token_bytes(8) + b"".join(self._node_ids("self"))
         self._running = _Note(request.legacy, run, versioned_fingerprint=request.versioned)
-        self._terms = Level.STRONG, visit.service.view.topology.majority, visit.choice.timeout_s
+        self._terms = Level.STRONG, visit.service.view.topology.majority, visit.params.timeout_s
 
-    async def replay(self) -> Answer:
+    async def replay(self) -> Response:
         """Return the first response without claiming the key. Raises Problem, NoRecord or Unreadable."""
         record = (await read_record(self._visit, self.key)).record
         assert record is not None
-        self._visit.has_record = self._visit.is_compared = True
+        self._visit.has_idempotency_record = self._visit.is_fingerprint_compared = True
         if (answer := self._response_in(msgpack.decode(record.value or b"", type=_Note))) is None:
             raise _still_running()
         return answer
 
-    def _response_in(self, note: _Note) -> Answer | None:
+    def _response_in(self, note: _Note) -> Response | None:
         """Return the recorded response, or None while the first request runs. Raises Problem for another request."""
         if self._request.match(note.versioned_fingerprint, note.fingerprint) is not FingerprintMatch.SAME:
-            raise reused()
-        return Answer(note.status, note.headers + REPLAYED, zlib.decompress(note.packed_body)) if note.status else None
+            raise idempotency_key_reused()
+        return (
+            Response(note.status, note.headers + REPLAYED, zlib.decompress(note.packed_body)) if note.status else None
+        )
 
-    async def claim(self) -> Answer | None:
+    async def claim(self) -> Response | None:
         """The first answer; None where this request is the first. Raises Problem."""
         visit = self._visit
         running = self._running
@@ -181,20 +183,20 @@ class _Memory:
                     "in part or whole: read before you repeat it under another key."
                 )
                 raise Problem("outcome-unknown", detail, outcome="unknown", interrupted=True)
-            if asyncio.get_running_loop().time() > visit.started_s + visit.choice.timeout_s:
+            if asyncio.get_running_loop().time() > visit.started_s + visit.params.timeout_s:
                 raise _still_running()
             await asyncio.sleep(LOOK_S)
         if isinstance(claimed, requests.Unknown):  # of the note: the request itself was not begun
             self._end(None, None)
             claimed = requests.Unavailable(claimed.needed, claimed.got, claimed.replicas)
         if not isinstance(claimed, requests.Written):
-            if visit.choice.idempotency == "auto" and not isinstance(claimed, requests.Overloaded):
+            if visit.params.idempotency == "auto" and not isinstance(claimed, requests.Overloaded):
                 raise bad("idempotency", "it can't be remembered now, while its keys may be in reach; send it without")
-            raise problem_of(claimed, "changed")
+            raise failure_problem(claimed, "changed")
         self._claimed = requests.Condition(requests.ConditionKind.IF_VERSION, claimed.version)
         return None
 
-    async def keep(self, serve: Serve) -> Answer:
+    async def keep(self, serve: Serve) -> Response:
         """Runs it."""
         has_timed_out = False
         try:
@@ -203,7 +205,7 @@ class _Memory:
             has_timed_out = refusal.code == "timeout"  # of a read, before anything was changed
             if refusal.code == "outcome-unknown":
                 refusal.detail += KEPT
-            answer = self._visit.failed(refusal)
+            answer = self._visit.error_response(refusal)
         except ConnectionError:  # its client has gone, and what was granted is given back
             self._end(None, self._claimed)
             raise
@@ -211,7 +213,7 @@ class _Memory:
             self._running, status=answer.status, headers=answer.headers, packed_body=zlib.compress(answer.body, 1)
         )
         ending = self._end(None if has_timed_out or answer.status in _WORTH_ANOTHER_TRY else note, self._claimed)
-        await asyncio.wait([ending], timeout=self._visit.choice.timeout_s)
+        await asyncio.wait([ending], timeout=self._visit.params.timeout_s)
         return answer
 
     def _end(self, note: _Note | None, condition: requests.Condition | None) -> asyncio.Task[None]:
@@ -233,7 +235,7 @@ class _Memory:
 
     async def _read(self) -> tuple[_Note | None, requests.Condition | None]:
         """The note, and the condition that it is still so; no condition where it can't be read."""
-        found = await outcome_of(self._backend.begin_read, requests.ReadRequest(self.key, *self._terms))
+        found = await await_outcome(self._backend.begin_read, requests.ReadRequest(self.key, *self._terms))
         if not isinstance(found, requests.Found):
             return None, None
         if found.record is None or found.record.value is None:
@@ -244,4 +246,4 @@ class _Memory:
     async def _write(self, note: _Note | None, condition: requests.Condition) -> Any:
         value, kind = (None, "") if note is None else (msgpack.encode(note), DECISION_TYPE)
         write = requests.WriteRequest(self.key, value, kind, *self._terms, condition, VERDICT_KEPT_MS)
-        return await outcome_of(self._backend.begin_write, write)
+        return await await_outcome(self._backend.begin_write, write)

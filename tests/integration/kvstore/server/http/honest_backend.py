@@ -283,7 +283,7 @@ class ThreeNodes:
     def primary(self, partition: int) -> str:
         return "n2"
 
-    def unready(self) -> Sequence[str]:
+    def not_ready_reasons(self) -> Sequence[str]:
         return self.reasons
 
 

@@ -14,9 +14,9 @@ from kvstore.cluster.model.consistency import Level
 from kvstore.errors import KvstoreError
 from kvstore.server.http.handlers import batch
 from kvstore.server.http.handlers.batch import name_of, parse_batch, parse_operation
-from kvstore.server.http.parameters import Choice
+from kvstore.server.http.parameters import QueryParams
 
-CHOICE = Choice(Level.STRONG, 2, 2, 5.0)
+CHOICE = QueryParams(Level.STRONG, 2, 2, 5.0)
 PLAIN = '{"operations":[{"op":"put","key":"a","value":"1"}]}'
 texts = st.text(st.sampled_from('ab"\\:,{} \n\u00e9\u2028'), max_size=5)
 names = st.sampled_from(

@@ -16,7 +16,7 @@ from kvstore.cluster.model.requests import WriteOutcome, WriteRequest
 from kvstore.server.auth.keyring import ANYBODY
 from kvstore.server.http.handlers import batch
 from kvstore.server.http.handlers.batch import BatchRun, parse_batch
-from kvstore.server.http.parameters import Choice
+from kvstore.server.http.parameters import QueryParams
 from tests.integration.kvstore.server.http.conftest import Node
 from tests.integration.kvstore.server.http.test_batch_and_listing import post
 from tests.integration.kvstore.server.http.test_fast_path import (
@@ -43,7 +43,7 @@ def codes(results: list[dict[str, Any]]) -> list[Any]:
 
 def run_of(node: Node, *operations: Any, timeout_s: float = 5.0) -> asyncio.Task[list[dict[str, Any]]]:
     """The batch without HTTP around it."""
-    run = BatchRun(node.server.service, Choice(Level.STRONG, 2, 2, timeout_s), "id", ANYBODY)
+    run = BatchRun(node.server.service, QueryParams(Level.STRONG, 2, 2, timeout_s), "id", ANYBODY)
     raw = parse_batch(json.dumps({"operations": operations}).encode())
     return asyncio.get_running_loop().create_task(run.results(raw))
 

@@ -12,7 +12,7 @@ from aiohttp import web
 from multidict import CIMultiDict
 
 from kvstore.server.http import connection
-from kvstore.server.http.bodies import Bodies
+from kvstore.server.http.bodies import BodyReader
 from tests.integration.kvstore.server.http.conftest import Node, Start
 from tests.integration.kvstore.server.http.test_lock_waits import until
 from tests.integration.kvstore.server.http.test_wire import HOST, healthy, sample
@@ -36,7 +36,7 @@ async def test_bodies_that_do_not_come_make_room_where_all_are_at_work(
     start: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(connection, "STALLED_S", 0.0)
-    monkeypatch.setattr(connection, "LOOK_AGAIN_S", 0.0)
+    monkeypatch.setattr(connection, "EVICTION_RETRY_S", 0.0)
     node = await start(connections_max=4)
     stalled = [await asyncio.open_connection("127.0.0.1", node.port) for _ in range(4)]
     for _, writer in stalled:
@@ -88,10 +88,10 @@ async def test_a_body_whose_client_had_gone_before_it_was_read_is_no_fault_eithe
         async def readany(self) -> bytes:
             raise RuntimeError("Connection closed.")
 
-    bodies = Bodies(1_000, 1.0)
+    bodies = BodyReader(1_000, 1.0)
     with pytest.raises(ConnectionResetError):
         await bodies.read(cast(Any, Gone()), 10)
-    assert (bodies.bytes_in_flight, bodies.bytes_to_come) == (0, 0)
+    assert (bodies.bytes_in_flight, bodies.bytes_expected) == (0, 0)
 
 
 async def test_no_private_name_of_aiohttp_is_touched_by_its_subclasses() -> None:

@@ -21,7 +21,7 @@ STRANGER = "Host: localhost\r\nOrigin: http://evil.example"
 def served(node: Node) -> list[tuple[str, str, Route]]:
     """Method, path and route of all that there is."""
     table = node.server.routes
-    paths = [(f"{prefix}%zz", by_method) for prefix, by_method in table.named.items()] + list(table.pages.items())
+    paths = [(f"{prefix}%zz", by_method) for prefix, by_method in table.by_prefix.items()] + list(table.by_path.items())
     return [(method, path, route) for path, by_method in paths for method, route in by_method.items()]
 
 
@@ -31,7 +31,7 @@ async def answers(node: Node, method: str, path: str, route: Route, lines: str) 
     request = f"{method} {path} HTTP/1.1\r\n{lines}\r\nX-Of: {method} {path}\r\n{length}\r\n".encode()
     stream = await asyncio.open_connection("127.0.0.1", node.port)
     found = []
-    for takes_lane in [False, True] if route.begin is not None or may_share(method, path) else [False]:
+    for takes_lane in [False, True] if route.serve_fast is not None or may_share(method, path) else [False]:
         with tasks_made() as made:
             found.append(await ask(stream, request))
         assert ("RequestHandler._handle_request" not in made) is takes_lane, (method, path)

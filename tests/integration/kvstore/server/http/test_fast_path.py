@@ -14,7 +14,7 @@ import pytest
 
 from kvstore.cluster.model.requests import WriteOutcome, WriteRequest
 from kvstore.server.http import connection, server
-from kvstore.server.http.connection import Connection
+from kvstore.server.http.connection import ServerConnection
 from kvstore.storage.ballot import ballot_of
 from kvstore.storage.record import Record
 from tests.integration.kvstore.server.http.conftest import Node, Start
@@ -83,7 +83,7 @@ def go_on(node: Node) -> None:
     node.backend.gate = None
 
 
-def only_connection(node: Node) -> Connection:
+def only_connection(node: Node) -> ServerConnection:
     assert node.server._listener is not None
     (one,) = node.server._listener.open
     return one
@@ -445,16 +445,16 @@ async def test_a_connection_at_work_is_not_taken_for_idle(
     node: Node, is_first: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     looks = 0
-    look = Connection.close_if_quiet
+    look = ServerConnection.close_if_idle
 
-    def count(one: Connection) -> None:
+    def count(one: ServerConnection) -> None:
         nonlocal looks
         looks += 1
         look(one)
 
     monkeypatch.setattr(connection, "KEEP_ALIVE_S", 0.05)
     monkeypatch.setattr(connection, "FIRST_REQUEST_S", 0.05)
-    monkeypatch.setattr(Connection, "close_if_quiet", count)
+    monkeypatch.setattr(ServerConnection, "close_if_idle", count)
     (await connect(node))[1].close()
     await until(lambda: connections(node) == 0)
     node.backend.gate = asyncio.Event()
@@ -477,8 +477,8 @@ async def test_an_answer_puts_off_the_end_of_an_idle_connection(node: Node) -> N
         asked_s = now()
         await until(lambda asked_s=asked_s: now() > asked_s)  # type: ignore[misc]
         await ask(stream, request)
-        assert one.quiet_since_s is not None
-        assert one.quiet_since_s > asked_s
+        assert one.idle_since_s is not None
+        assert one.idle_since_s > asked_s
 
 
 # -- stopping --------------------------------------------------------------------------------------------------------

@@ -10,7 +10,7 @@ import pytest
 
 from kvstore.cluster.admission import controller
 from kvstore.cluster.admission.controller import FEW
-from kvstore.server.http.overload import Holding
+from kvstore.server.http.overload import RejectionDelay
 from tests.integration.kvstore.server.http.conftest import Node, Start
 from tests.integration.kvstore.server.http.test_fast_path import (
     GET,
@@ -52,10 +52,10 @@ async def full(start: Start, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[N
         stream[1].close()
 
 
-def holding(node: Node, hold_s: float) -> Holding:
+def holding(node: Node, hold_s: float) -> RejectionDelay:
     """That of the node, which holds refusals so long from now on."""
-    found = node.server.service.overload.holding
-    found.hold_s, found._ends_s = hold_s, float("inf")
+    found = node.server.service.overload.rejection_delay
+    found.delay_s, found._ends_s = hold_s, float("inf")
     return found
 
 
@@ -126,7 +126,7 @@ async def test_a_refusal_that_is_held_goes_out_in_a_moment(full: Node, request_:
         began_s = asyncio.get_running_loop().time()
         assert (await ask(stream, request_))[0] == 503
         assert asyncio.get_running_loop().time() - began_s > 0.19
-    assert held.held == 0
+    assert held.delayed_count == 0
 
 
 async def test_who_waits_for_a_refusal_takes_nobodys_place(full: Node) -> None:
@@ -134,9 +134,9 @@ async def test_who_waits_for_a_refusal_takes_nobodys_place(full: Node) -> None:
     streams: list[Stream] = [await connect(full) for _ in range(5)]
     for _, writer in streams:
         writer.write(PUT)
-    await until(lambda: held.held == 5)
+    await until(lambda: held.delayed_count == 5)
     assert sample(full, "kvstore_requests_in_flight") == FEW
-    held.hold_s = 0.0
+    held.delay_s = 0.0
     assert (await ask(await connect(full), PUT))[0] == 503
 
 
@@ -153,9 +153,9 @@ async def test_a_client_that_goes_while_its_refusal_is_held_is_forgotten(full: N
     held = holding(full, 0.3)
     _, writer = await connect(full)
     writer.write(PUT)
-    await until(lambda: held.held == 1)
+    await until(lambda: held.delayed_count == 1)
     writer.transport.abort()
-    await until(lambda: held.held == 0)
+    await until(lambda: held.delayed_count == 0)
     assert (await ask(await connect(full), GET.replace(b"/k", b"/other")))[0] in (200, 404)
 
 
@@ -188,7 +188,7 @@ async def test_a_node_that_stops_says_what_became_of_those_it_holds(start: Start
     held = holding(full, 0.3)
     stream = await connect(full)
     stream[1].write(PUT)
-    await until(lambda: held.held == 1)
+    await until(lambda: held.delayed_count == 1)
     assert full.backend.gate is not None
     full.backend.gate.set()
     stopped = asyncio.create_task(full.server.stop(5.0))

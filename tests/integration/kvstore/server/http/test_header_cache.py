@@ -94,7 +94,7 @@ async def test_all_else_is_the_parsers(node: Node, request_: bytes) -> None:
         b"GET /v1/kv/k HTTP/1.0\r\nHost: localhost\r\n\r\n",
         b"PUT /v1/kv/k" + VERSION + b"Transfer-Encoding: chunked\r\n\r\n0\r\n\r\n",
         b"GET /v1/kv/k" + VERSION + b"Connection: upgrade\r\nUpgrade: websocket\r\n\r\n",
-        b"GET /v1/kv/k" + VERSION + b"X-Long: " + b"x" * header_cache.HEAD_BYTES_MAX + b"\r\n\r\n",
+        b"GET /v1/kv/k" + VERSION + b"X-Long: " + b"x" * header_cache.HEADER_BYTES_MAX + b"\r\n\r\n",
     ],
 )
 async def test_what_says_more_than_its_headers_is_not_remembered(node: Node, request_: bytes) -> None:
@@ -104,7 +104,7 @@ async def test_what_says_more_than_its_headers_is_not_remembered(node: Node, req
 async def test_no_more_is_remembered_than_there_is_room_for(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     requests = [put(b"k", b"value", b"X-Number: %d\r\n" % number) for number in range(8)]
     await connect(node)
-    monkeypatch.setattr(header_cache, "HEADS_MAX", 4)
+    monkeypatch.setattr(header_cache, "ENTRIES_MAX", 4)
     assert [await makes_task(node, request) for request in requests] == [True] * 8
     assert not await makes_task(node, requests[-1])
     assert await makes_task(node, requests[0])

@@ -10,11 +10,11 @@ import socket
 import pytest
 
 from kvstore.server.http import server
-from kvstore.server.http.server import AT_ONCE, Entrance
+from kvstore.server.http.server import ACCEPTS_PER_TICK, ListeningSockets
 from tests.integration.kvstore.server.http.test_fast_path import until
 
 BOTH_LOOPS = True
-CLIENTS = 3 * AT_ONCE
+CLIENTS = 3 * ACCEPTS_PER_TICK
 
 
 class Guest(asyncio.Protocol):
@@ -30,13 +30,13 @@ class Guest(asyncio.Protocol):
 
 async def test_those_who_come_together_are_let_in_within_a_few_turns(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Guest, "came", [], raising=False)
-    opened = await Entrance.open(Guest, "127.0.0.1", 0)
+    opened = await ListeningSockets.open(Guest, "127.0.0.1", 0)
     clients = [socket.create_connection(("127.0.0.1", opened.port)) for _ in range(CLIENTS)]
     async with asyncio.timeout(30):
         while len(Guest.came) < CLIENTS:
             Guest.turn += 1
             await asyncio.sleep(0)
-    assert len(set(Guest.came)) <= CLIENTS // AT_ONCE + 5
+    assert len(set(Guest.came)) <= CLIENTS // ACCEPTS_PER_TICK + 5
     opened.close()
     for client in clients:
         client.close()
@@ -51,7 +51,7 @@ def is_refused(port: int) -> bool:
 
 
 async def test_nobody_gets_in_once_it_is_closed() -> None:
-    opened = await Entrance.open(asyncio.Protocol, "127.0.0.1", 0)
+    opened = await ListeningSockets.open(asyncio.Protocol, "127.0.0.1", 0)
     port = opened.port
     opened.close()
     await until(lambda: is_refused(port))  # uvloop closes its handles in the next turn
@@ -59,11 +59,11 @@ async def test_nobody_gets_in_once_it_is_closed() -> None:
 
 async def test_a_port_that_is_taken_is_told() -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken, pytest.raises(OSError, match="in use"):
-        await Entrance.open(asyncio.Protocol, "127.0.0.1", taken.getsockname()[1])
+        await ListeningSockets.open(asyncio.Protocol, "127.0.0.1", taken.getsockname()[1])
 
 
 async def test_where_a_handle_can_not_be_had_nothing_is_left_open(monkeypatch: pytest.MonkeyPatch) -> None:
-    (await Entrance.open(asyncio.Protocol, "127.0.0.1", 0)).close()
+    (await ListeningSockets.open(asyncio.Protocol, "127.0.0.1", 0)).close()
     await asyncio.sleep(0)  # what a loop opens once, for itself, is open now
     before = open_files()
     made = 0
@@ -78,7 +78,7 @@ async def test_where_a_handle_can_not_be_had_nothing_is_left_open(monkeypatch: p
 
     monkeypatch.setattr(server.os, "dup", fail_at_the_tenth)
     with pytest.raises(OSError, match="too many"):
-        await Entrance.open(asyncio.Protocol, "127.0.0.1", 0)
+        await ListeningSockets.open(asyncio.Protocol, "127.0.0.1", 0)
     await until(lambda: open_files() <= before)
 
 

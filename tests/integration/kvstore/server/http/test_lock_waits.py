@@ -14,7 +14,7 @@ import pytest
 
 from kvstore.cluster.model.locks.outcomes import AcquireOutcome, Client
 from kvstore.cluster.model.locks.state import Wish
-from kvstore.server.http.connection import PROBES, Connection, WaitingClient
+from kvstore.server.http.connection import TCP_KEEPALIVE_OPTIONS, ServerConnection, WaitingClient
 from tests.integration.kvstore.server.http.conftest import Node, Reply, Start
 from tests.integration.kvstore.server.http.test_wire import sample
 from tests.integration.kvstore.server.http.wire import status_of
@@ -120,14 +120,14 @@ async def test_a_connection_carries_nothing_over_to_its_next_request(node: Node)
     first = node.locks.clients[0]
     assert not first.is_here
     first.when_gone(lambda: calls.append("told at once, for its request is over"))
-    connection = cast(Connection, next(iter(node.server._listener.connections)))  # type: ignore[union-attr]
-    assert connection.client is None
+    connection = cast(ServerConnection, next(iter(node.server._listener.connections)))  # type: ignore[union-attr]
+    assert connection.waiting_client is None
     writer.write(post("w2"))
     await node.locks.waited_for("l", 1)
     second = cast(WaitingClient, node.locks.clients[1])
     second.when_gone(lambda: calls.append("the connection of the second ended"))
     assert second.is_here
-    assert connection.client is second
+    assert connection.waiting_client is second
     writer.close()
     await until(lambda: len(calls) == 2)
     assert calls == ["told at once, for its request is over", "the connection of the second ended"]
@@ -288,10 +288,10 @@ async def test_waits_are_no_latency(node: Node) -> None:
 async def test_a_machine_that_vanishes_is_asked_whether_it_is_there(node: Node) -> None:
     await acquire(node)
     _, writer = await wait_in_line(node, "w2")
-    connections = [cast(Connection, one) for one in node.server._listener.connections]  # type: ignore[union-attr]
-    transport = next(one.transport for one in connections if one.client is not None)
+    connections = [cast(ServerConnection, one) for one in node.server._listener.connections]  # type: ignore[union-attr]
+    transport = next(one.transport for one in connections if one.waiting_client is not None)
     assert transport is not None
     peer = transport.get_extra_info("socket")
     for name in ("TCP_KEEPIDLE", "TCP_KEEPINTVL", "TCP_KEEPCNT"):
-        assert peer.getsockopt(socket.IPPROTO_TCP, getattr(socket, name)) == PROBES[name]
+        assert peer.getsockopt(socket.IPPROTO_TCP, getattr(socket, name)) == TCP_KEEPALIVE_OPTIONS[name]
     writer.close()

@@ -10,8 +10,14 @@ import pytest
 from kvstore.cluster.admission import controller
 from kvstore.cluster.admission.controller import WINDOW_S, Admission
 from kvstore.server.http import connection
-from kvstore.server.http.overload import DETAIL, LAG_INTERVAL_S, LAGS_REMEMBERED, LoopLag, TooMuch
-from kvstore.server.http.responses import overloaded, receipt_of_refusal, render
+from kvstore.server.http.overload import (
+    LAG_INTERVAL_S,
+    LAG_SAMPLES,
+    OVERLOADED_DETAIL,
+    LoopLagMonitor,
+    OverloadRejection,
+)
+from kvstore.server.http.responses import overloaded, problem_response, rejection_receipt
 from tests.integration.kvstore.server.http.conftest import Node, Start
 from tests.integration.kvstore.server.http.test_lock_waits import until
 from tests.integration.kvstore.server.http.test_wire import sample
@@ -174,15 +180,15 @@ async def test_what_is_rendered_once_is_what_would_be_rendered_each_time(
     node: Node, method: str, is_receipted: bool
 ) -> None:
     for request_id, wait_s in (("a-1", 0.2), ("b-22", 0.3), ("b-22", 1.7)):
-        problem = overloaded(DETAIL, 1.0 if wait_s < 1 else 2.0)
-        problem.told = receipt_of_refusal(node.view, "") if is_receipted else ""
-        wanted = render(problem, method, request_id)
-        answer = TooMuch(wait_s).answer(method, problem.told, request_id)
+        problem = overloaded(OVERLOADED_DETAIL, 1.0 if wait_s < 1 else 2.0)
+        problem.receipt = rejection_receipt(node.view, "") if is_receipted else ""
+        wanted = problem_response(problem, method, request_id)
+        answer = OverloadRejection(wait_s).response(method, problem.receipt, request_id)
         assert (answer.status, answer.headers, answer.body) == (wanted.status, wanted.headers, wanted.body)
 
 
 async def test_the_lag_is_what_the_loop_is_behind_most_of_the_time() -> None:
-    lag = LoopLag()
+    lag = LoopLagMonitor()
     lag.start()
     loop = asyncio.get_running_loop()
 
@@ -194,7 +200,7 @@ async def test_the_lag_is_what_the_loop_is_behind_most_of_the_time() -> None:
     busy()
     await until(lambda: len(lag._late_s) > 0)
     assert lag.lag_s > 2 * LAG_INTERVAL_S
-    await until(lambda: len(lag._late_s) == LAGS_REMEMBERED)
+    await until(lambda: len(lag._late_s) == LAG_SAMPLES)
     assert lag.lag_s < max(lag._late_s)
     lag.stop()
 
@@ -210,13 +216,13 @@ async def test_a_client_that_is_slow_with_its_body_takes_no_place_and_no_room(st
     await until(lambda: sample(node, "kvstore_body_bytes_in_flight") == 3)
     assert (await node.ask("PUT", "/v1/kv/k", data=b"x" * 200_000)).status == 200
     door = node.server.service.overload
-    assert (door.writes.in_flight, node.server.service.bodies.bytes_to_come) == (0, 600_000)
+    assert (door.writes.in_flight, node.server.service.bodies.bytes_expected) == (0, 600_000)
     writers[0].write(b"x" * 199_999)
     await until(lambda: b"slow0" in node.backend.records)
     for writer in writers:
         writer.close()
     await until(lambda: sample(node, "kvstore_body_bytes_in_flight") == 0)
-    assert (door.writes.in_flight, node.server.service.bodies.bytes_to_come) == (0, 0)
+    assert (door.writes.in_flight, node.server.service.bodies.bytes_expected) == (0, 0)
 
 
 async def test_bodies_that_come_together_and_do_not_fit_are_refused_on_the_way(start: Start) -> None:
@@ -224,7 +230,7 @@ async def test_bodies_that_come_together_and_do_not_fit_are_refused_on_the_way(s
     connections = [await asyncio.open_connection("127.0.0.1", node.port) for _ in range(2)]
     for _, writer in connections:
         writer.write(b"PUT /v1/kv/k HTTP/1.1\r\nHost: localhost\r\nContent-Length: 200000\r\n\r\n")
-    await until(lambda: node.server.service.bodies.bytes_to_come == 400_000)
+    await until(lambda: node.server.service.bodies.bytes_expected == 400_000)
     for _, writer in connections:
         writer.write(b"x" * 149_000)
     await until(lambda: sample(node, "kvstore_body_bytes_in_flight") == 298_000)

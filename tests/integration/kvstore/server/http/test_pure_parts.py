@@ -12,7 +12,7 @@ from kvstore.api import validation
 from kvstore.cluster.model.consistency import Level
 from kvstore.errors import BadRequest
 from kvstore.server.http.bodies import accepts
-from kvstore.server.http.responses import CODES, age, http_date, receipt, receipt_of_refusal
+from kvstore.server.http.responses import CODES, age_field, format_receipt, http_date, rejection_receipt
 from tests.integration.kvstore.server.http.conftest import Node
 from tests.integration.kvstore.server.http.honest_backend import ThreeNodes
 
@@ -49,11 +49,11 @@ def test_dates() -> None:
 
 def test_receipts() -> None:
     view: Any = ThreeNodes()
-    assert receipt(view, Level.WEAK, 1, 2, ("n2", "n3")) == (
+    assert format_receipt(view, Level.WEAK, 1, 2, ("n2", "n3")) == (
         'consistency=weak, n=3, needed=1, acks=2, replicas="n2 n3", coordinator="n1", epoch=4'
     )
-    assert receipt_of_refusal(view, "") == 'n=3, acks=0, replicas="", coordinator="n1", epoch=4'
-    assert [age(1_000, now) for now in (900, 1_000, 1_007, 61_234)] == [
+    assert rejection_receipt(view, "") == 'n=3, acks=0, replicas="", coordinator="n1", epoch=4'
+    assert [age_field(1_000, now) for now in (900, 1_000, 1_007, 61_234)] == [
         ", age=0.000", ", age=0.000", ", age=0.007", ", age=60.234",
     ]  # fmt: skip
 
@@ -83,8 +83,8 @@ async def test_all_that_is_served_is_described(node: Node) -> None:
     served = node.server.routes
     described = set((await node.ask("GET", "/openapi.json")).json["paths"])
     assert {re.sub(r"\{\w+\}$", "", path) for path in described} == {
-        *(path for path in served.pages if not path.startswith(("*", "/ui/"))),
-        *served.named,
+        *(path for path in served.by_path if not path.startswith(("*", "/ui/"))),
+        *served.by_prefix,
     }
 
 

@@ -11,9 +11,9 @@ from hypothesis import strategies as st
 from kvstore.cluster.model.consistency import Level
 from kvstore.errors import KvstoreError
 from kvstore.server.http import parameters
-from kvstore.server.http.parameters import Choice, parameter_set
+from kvstore.server.http.parameters import QueryParams, query_parsers
 
-KNOWN = parameter_set(Level.STRONG)
+KNOWN = query_parsers(Level.STRONG)
 
 
 @pytest.mark.parametrize(
@@ -110,7 +110,7 @@ def test_the_refusal_says_what_is_known() -> None:
     ],
 )
 def test_times_to_live(text: str, ttl_ms: int) -> None:
-    assert KNOWN["put"].parse(f"w=3&ttl={text}&timeout=1s", 3) == Choice(Level.STRONG, 2, 3, 1.0, ttl_ms)
+    assert KNOWN["put"].parse(f"w=3&ttl={text}&timeout=1s", 3) == QueryParams(Level.STRONG, 2, 3, 1.0, ttl_ms)
 
 
 @pytest.mark.parametrize(
@@ -161,11 +161,11 @@ def test_what_was_remembered_is_forgotten_when_n_changes() -> None:
 
 
 def test_memory_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(parameters, "REMEMBERED_MAX", 10)
-    reads = parameter_set(Level.WEAK)["read"]
+    monkeypatch.setattr(parameters, "CACHED_QUERIES_MAX", 10)
+    reads = query_parsers(Level.WEAK)["read"]
     for ms in range(1, 100):
         assert reads.parse(f"timeout={ms}ms", 3).timeout_s == ms / 1000
-        assert len(reads._remembered) <= 10
+        assert len(reads._cache) <= 10
 
 
 @given(st.text(st.characters(exclude_characters="#"), max_size=30))
@@ -181,7 +181,7 @@ def test_nothing_but_a_problem_comes_out(query: str) -> None:
     ):
         with suppress(KvstoreError):
             parser.parse(query, 3)
-        parser.level_of(query)
+        parser.requested_level(query)
 
 
 def test_a_listings_texts_are_form_encoded() -> None:
