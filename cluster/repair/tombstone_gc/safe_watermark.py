@@ -10,7 +10,7 @@ from kvstore.storage.engine import Row
 from kvstore.storage.record import Record
 
 DEADLINE_S = 60.0
-"""The longest that an application may give a request (kvstore/server/http/parameters.py)."""
+"""The longest that an application may give a request (kvstore/server/http/parsing/parameters.py)."""
 MARGIN_S = 10.0
 """For what is on its way when a deadline passes."""
 

@@ -36,16 +36,8 @@ from kvstore.api.paths import (
     WHOAMI,
 )
 from kvstore.server.auth.rights import Right
-from kvstore.server.http.access import Requirement, Scope
-from kvstore.server.http.bodies import (
-    VOTE_BODY_BYTES_MAX,
-    Headers,
-    reject_content_encoding,
-    require_acceptable,
-    require_json,
-)
-from kvstore.server.http.conditions import reject_fence
-from kvstore.server.http.dispatch import HeaderCheck, HttpService, RequestContext, Route, RouteTable
+from kvstore.server.http.access.authorization import Requirement, Scope
+from kvstore.server.http.admission.overload import NODE, VITAL
 from kvstore.server.http.handlers import (
     atomic_operations,
     console,
@@ -66,9 +58,17 @@ from kvstore.server.http.handlers.txn import post_txn
 from kvstore.server.http.handlers.watch import Streams
 from kvstore.server.http.idempotency.batches import remembered
 from kvstore.server.http.idempotency.replays import replaying
-from kvstore.server.http.overload import NODE, VITAL
-from kvstore.server.http.parameters import QueryParser, decode_key, decode_name
-from kvstore.server.http.responses import Response
+from kvstore.server.http.parsing.bodies import (
+    VOTE_BODY_BYTES_MAX,
+    Headers,
+    reject_content_encoding,
+    require_acceptable,
+    require_json,
+)
+from kvstore.server.http.parsing.conditions import reject_fence
+from kvstore.server.http.parsing.parameters import QueryParser, decode_key, decode_name
+from kvstore.server.http.pipeline.context import HeaderCheck, HttpService, RequestContext, Route, RouteTable
+from kvstore.server.http.responses.response import Response
 
 OF_KEYS = (KEYS, INCR, APPEND, TOUCH, GETSET)
 READ, WRITE, LOCK = (Requirement(right, Scope.NAME) for right in (Right.READ, Right.WRITE, Right.LOCK))

@@ -22,18 +22,18 @@ from kvstore.cluster.runtime.tasks import Tasks
 from kvstore.server.auth.audit import AuditLog
 from kvstore.server.auth.keyring import Keyring
 from kvstore.server.config.node_config import Address, NodeConfig
-from kvstore.server.http.access import AccessControl
+from kvstore.server.http.access.authorization import AccessControl
+from kvstore.server.http.access.guard import RequestGuard, host_name
+from kvstore.server.http.admission.overload import OverloadController
+from kvstore.server.http.admission.value_budget import ValueBudget
 from kvstore.server.http.backend import ClusterView, NodeBackend
-from kvstore.server.http.bodies import BodyReader
-from kvstore.server.http.connection import HttpListener
-from kvstore.server.http.dispatch import Dispatcher, HttpService
-from kvstore.server.http.guard import RequestGuard, host_name
+from kvstore.server.http.connections.connection import HttpListener
 from kvstore.server.http.handlers.watch import WATCHERS_MAX, Streams
-from kvstore.server.http.overload import OverloadController
-from kvstore.server.http.parameters import query_parsers
+from kvstore.server.http.parsing.bodies import BodyReader
+from kvstore.server.http.parsing.parameters import query_parsers
+from kvstore.server.http.pipeline.context import Dispatcher, HttpService
 from kvstore.server.http.routes import routes
 from kvstore.server.http.slow_requests import RequestTracer
-from kvstore.server.http.value_budget import ValueBudget
 from kvstore.server.metrics import Metrics
 
 if TYPE_CHECKING:

@@ -27,9 +27,9 @@ from kvstore.cluster.tracing.attribution import moved, node_to_blame, shares_of
 from kvstore.cluster.tracing.tracer import Tracer
 from kvstore.errors import KvstoreError
 from kvstore.server.config.node_config import ConfigError, NodeConfig
-from kvstore.server.http.conditions import fence_from_headers
-from kvstore.server.http.dispatch import ClientInfo, RequestContext, loggable_path
-from kvstore.server.http.responses import JSON_NO_STORE_HEADERS, Response
+from kvstore.server.http.parsing.conditions import fence_from_headers
+from kvstore.server.http.pipeline.context import ClientInfo, RequestContext, loggable_path
+from kvstore.server.http.responses.response import JSON_NO_STORE_HEADERS, Response
 from kvstore.server.tracing.request_trace import HEADER, Story, in_words
 
 if TYPE_CHECKING:

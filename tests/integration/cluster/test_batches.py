@@ -41,10 +41,10 @@ from kvstore.cluster.protocol.messages import (
     has_more,
 )
 from kvstore.server.auth.keyring import ANYBODY
-from kvstore.server.http.dispatch import HttpService
 from kvstore.server.http.handlers import batch
 from kvstore.server.http.handlers.batch import BatchRun, parse_batch
-from kvstore.server.http.parameters import QueryParams
+from kvstore.server.http.parsing.parameters import QueryParams
+from kvstore.server.http.pipeline.context import HttpService
 from tests.integration.kvstore.server.http.honest_backend import ThreeNodes
 from tests.support.in_process_cluster import MANY_KEYS, TURN_S, Cluster, Fate, Told, form_cluster
 from tests.support.message_recorder import Said, watch
@@ -338,7 +338,7 @@ async def test_nor_does_it_make_the_primary_seem_slow() -> None:
 
 
 ROOM = SimpleNamespace(reads=None, writes=None, is_in_time=lambda *_: True)
-"""An Overload (kvstore/server/http/overload.py) that lets all in."""
+"""An Overload (kvstore/server/http/admission/overload.py) that lets all in."""
 
 
 async def test_a_batch_goes_on_while_some_of_it_hang() -> None:

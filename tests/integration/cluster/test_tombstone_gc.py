@@ -18,7 +18,7 @@ from kvstore.cluster.repair.tombstone_gc.collector import PASS_S, PURGE_AFTER_S
 from kvstore.cluster.repair.tombstone_gc.safe_watermark import DEADLINE_S, shortest_purge_after_s
 from kvstore.cluster.replica.barriers import GATE_S
 from kvstore.cluster.replica.partition_operations import PURGE_KEYS
-from kvstore.server.http.parameters import TIMEOUT_S_MAX
+from kvstore.server.http.parsing.parameters import TIMEOUT_S_MAX
 from kvstore.storage.ballot import NONE, ballot_of, unix_ms_of
 from kvstore.storage.engine import Damaged
 from kvstore.storage.record import Record, ReplicaState

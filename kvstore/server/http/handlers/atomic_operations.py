@@ -39,10 +39,10 @@ from kvstore.cluster.transactions.outcomes import (
     TransactionOutcome,
     TransactionRequest,
 )
-from kvstore.server.http import sessions
 from kvstore.server.http.backend import await_outcome
-from kvstore.server.http.bodies import content_type_to_store, reject_content_encoding
-from kvstore.server.http.conditions import (
+from kvstore.server.http.idempotency import atomic_writes, batches
+from kvstore.server.http.parsing.bodies import content_type_to_store, reject_content_encoding
+from kvstore.server.http.parsing.conditions import (
     NEVER,
     Preconditions,
     fence_from_headers,
@@ -50,9 +50,9 @@ from kvstore.server.http.conditions import (
     retry_condition,
     write_condition,
 )
-from kvstore.server.http.dispatch import RequestContext
-from kvstore.server.http.idempotency import atomic_writes, batches
-from kvstore.server.http.responses import (
+from kvstore.server.http.pipeline import sessions
+from kvstore.server.http.pipeline.context import RequestContext
+from kvstore.server.http.responses.response import (
     READ_BEFORE_RETRY,
     REPLAYED,
     Problem,

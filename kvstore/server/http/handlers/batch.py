@@ -43,14 +43,15 @@ from kvstore.cluster.model.requests import (
 from kvstore.errors import KvstoreError, Outcome
 from kvstore.server.auth.keyring import Caller
 from kvstore.server.auth.rights import Right
-from kvstore.server.http import sessions
-from kvstore.server.http.bodies import decode_json, reject_duplicate_fields
-from kvstore.server.http.conditions import IF_ABSENT, parse_fence, parse_if_match
-from kvstore.server.http.dispatch import HttpService, RequestContext
+from kvstore.server.http.admission.value_budget import BUDGET_BYTES, SMALL_BYTES
 from kvstore.server.http.handlers.kv import choose_anew, expiry_members
-from kvstore.server.http.json_outline import outline_of
-from kvstore.server.http.parameters import QueryParams, parse_ttl
-from kvstore.server.http.responses import (
+from kvstore.server.http.parsing.bodies import decode_json, reject_duplicate_fields
+from kvstore.server.http.parsing.conditions import IF_ABSENT, parse_fence, parse_if_match
+from kvstore.server.http.parsing.json_outline import outline_of
+from kvstore.server.http.parsing.parameters import QueryParams, parse_ttl
+from kvstore.server.http.pipeline import sessions
+from kvstore.server.http.pipeline.context import HttpService, RequestContext
+from kvstore.server.http.responses.response import (
     HINTED,
     Problem,
     ProblemField,
@@ -61,7 +62,6 @@ from kvstore.server.http.responses import (
     overloaded,
     problem_document,
 )
-from kvstore.server.http.value_budget import BUDGET_BYTES, SMALL_BYTES
 from kvstore.server.logs import escape_key
 from kvstore.storage.ballot import version_text
 

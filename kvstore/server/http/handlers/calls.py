@@ -17,8 +17,8 @@ from multidict import CIMultiDict, CIMultiDictProxy
 from kvstore.api import shared_calls
 from kvstore.api.paths import KEYS
 from kvstore.api.shared_calls import Call, CallResponse
-from kvstore.server.http.dispatch import RequestContext
-from kvstore.server.http.responses import NOSNIFF, AnyRequest, FastRequest, Problem, Response
+from kvstore.server.http.pipeline.context import RequestContext
+from kvstore.server.http.responses.response import NOSNIFF, AnyRequest, FastRequest, Problem, Response
 
 BODY_BYTES_MAX = 4 << 20
 LINGER_S = 0.01

@@ -8,8 +8,8 @@ from importlib import resources
 from pathlib import PurePath
 
 from kvstore.api.paths import CONSOLE
-from kvstore.server.http.dispatch import RequestContext
-from kvstore.server.http.responses import NOSNIFF, Response
+from kvstore.server.http.pipeline.context import RequestContext
+from kvstore.server.http.responses.response import NOSNIFF, Response
 
 TYPES = {".html": "text/html", ".css": "text/css", ".js": "text/javascript", ".svg": "image/svg+xml"}
 POLICY = (

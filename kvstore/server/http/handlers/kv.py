@@ -30,10 +30,17 @@ from kvstore.cluster.model.requests import (
 )
 from kvstore.cluster.replica.replica import SCAN_VALUE_BYTES_MAX
 from kvstore.server.auth.rights import Right
-from kvstore.server.http import sessions
-from kvstore.server.http.access import Page, fetch_permitted_page
-from kvstore.server.http.bodies import Headers, content_type_to_store, reject_content_encoding, require_acceptable
-from kvstore.server.http.conditions import (
+from kvstore.server.http.access.authorization import Page, fetch_permitted_page
+from kvstore.server.http.access.guard import cors_headers
+from kvstore.server.http.handlers import atomic_operations
+from kvstore.server.http.idempotency import batches
+from kvstore.server.http.parsing.bodies import (
+    Headers,
+    content_type_to_store,
+    reject_content_encoding,
+    require_acceptable,
+)
+from kvstore.server.http.parsing.conditions import (
     IDEMPOTENCY_KEY,
     Preconditions,
     fence_from_headers,
@@ -43,11 +50,9 @@ from kvstore.server.http.conditions import (
     retry_condition,
     write_condition,
 )
-from kvstore.server.http.dispatch import HttpService, RequestContext
-from kvstore.server.http.guard import cors_headers
-from kvstore.server.http.handlers import atomic_operations
-from kvstore.server.http.idempotency import batches
-from kvstore.server.http.responses import (
+from kvstore.server.http.pipeline import sessions
+from kvstore.server.http.pipeline.context import HttpService, RequestContext
+from kvstore.server.http.responses.response import (
     HINTED,
     JSON_HEADERS,
     NOSNIFF,

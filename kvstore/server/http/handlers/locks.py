@@ -22,11 +22,11 @@ from kvstore.cluster.model.locks.state import Wish, token_digest
 from kvstore.cluster.model.locks.vote import Decision, Voted
 from kvstore.errors import KvstoreError
 from kvstore.server.auth.rights import Right
-from kvstore.server.http import bodies
-from kvstore.server.http.access import Page, fetch_permitted_page
-from kvstore.server.http.connection import ServerConnection, WaitingClient, track_client
-from kvstore.server.http.dispatch import RequestContext
-from kvstore.server.http.responses import Problem, Response, failure_problem, json_response
+from kvstore.server.http.access.authorization import Page, fetch_permitted_page
+from kvstore.server.http.connections.connection import ServerConnection, WaitingClient, track_client
+from kvstore.server.http.parsing import bodies
+from kvstore.server.http.pipeline.context import RequestContext
+from kvstore.server.http.responses.response import Problem, Response, failure_problem, json_response
 from kvstore.server.metrics import Metrics
 
 RENEW_UNKNOWN = "The lease may have been renewed. Renewing again is safe; until that succeeds, count the old one."

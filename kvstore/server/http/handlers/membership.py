@@ -15,9 +15,9 @@ from kvstore.api.validation import bad
 from kvstore.cluster.membership import steps
 from kvstore.cluster.rebalancing.outcomes import ChangeRefused, ChangeUnavailable, ChangeUnknown
 from kvstore.server.config.settings import REPLICAS_MAX
-from kvstore.server.http.bodies import decode_strictly, require_json
-from kvstore.server.http.dispatch import RequestContext
-from kvstore.server.http.responses import Problem, Response, json_response
+from kvstore.server.http.parsing.bodies import decode_strictly, require_json
+from kvstore.server.http.pipeline.context import RequestContext
+from kvstore.server.http.responses.response import Problem, Response, json_response
 
 BODY_BYTES_MAX = 4_096
 """A name and an address fit, however they are escaped."""

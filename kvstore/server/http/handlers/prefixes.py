@@ -13,11 +13,11 @@ from kvstore.api.limits import LIST_LIMIT_MAX
 from kvstore.api.validation import bad
 from kvstore.cluster.runtime.byte_pool import in_chunks
 from kvstore.errors import Outcome
-from kvstore.server.http.conditions import reject_conditions
-from kvstore.server.http.dispatch import RequestContext
 from kvstore.server.http.handlers.batch import WrittenOperation, reserved_run
 from kvstore.server.http.handlers.kv import readable_page
-from kvstore.server.http.responses import Problem, Response, batch_receipt, json_response
+from kvstore.server.http.parsing.conditions import reject_conditions
+from kvstore.server.http.pipeline.context import RequestContext
+from kvstore.server.http.responses.response import Problem, Response, batch_receipt, json_response
 
 TIME_SHARE = 0.5
 DELETED_BYTES_MAX = 64 << 20

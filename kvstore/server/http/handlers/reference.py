@@ -21,9 +21,9 @@ import msgspec
 from aiohttp import hdrs
 
 from kvstore.cluster.model.consistency import Level, quorum_size
-from kvstore.server.http.bodies import accepts
-from kvstore.server.http.dispatch import HttpService, RequestContext
-from kvstore.server.http.responses import CODES, NOSNIFF, OPENAPI_JSON, Response, json_response
+from kvstore.server.http.parsing.bodies import accepts
+from kvstore.server.http.pipeline.context import HttpService, RequestContext
+from kvstore.server.http.responses.response import CODES, NOSNIFF, OPENAPI_JSON, Response, json_response
 from kvstore.server.metrics import VERSION
 
 EXAMPLE_URL = "http://127.0.0.1:7001"

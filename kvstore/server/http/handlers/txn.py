@@ -15,14 +15,14 @@ from kvstore.cluster.model.operations import Add, Append, Edit, Get, Set, Touch
 from kvstore.cluster.model.requests import ALWAYS
 from kvstore.errors import KvstoreError
 from kvstore.server.auth.rights import Right
-from kvstore.server.http.bodies import decode_strictly
-from kvstore.server.http.conditions import IF_ABSENT, IF_EXISTS, parse_if_match, reject_conditions
-from kvstore.server.http.dispatch import RequestContext
 from kvstore.server.http.handlers.atomic_operations import Members, header_lines, members_of, transact
 from kvstore.server.http.handlers.batch import WrittenOperation, condition_in, fence_in, refuse_fields, value_in
 from kvstore.server.http.idempotency import atomic_writes
-from kvstore.server.http.parameters import parse_ttl
-from kvstore.server.http.responses import Problem, Response, json_response
+from kvstore.server.http.parsing.bodies import decode_strictly
+from kvstore.server.http.parsing.conditions import IF_ABSENT, IF_EXISTS, parse_if_match, reject_conditions
+from kvstore.server.http.parsing.parameters import parse_ttl
+from kvstore.server.http.pipeline.context import RequestContext
+from kvstore.server.http.responses.response import Problem, Response, json_response
 
 _VALUE = ("value", "value_base64", "content_type", "ttl")
 _FIELDS = {

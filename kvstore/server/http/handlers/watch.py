@@ -17,11 +17,11 @@ from kvstore.api.paths import value_members
 from kvstore.cluster.watching.events import Blind, Event
 from kvstore.cluster.watching.service import Watch
 from kvstore.server.auth.rights import Right
-from kvstore.server.http.connection import ServerConnection, track_client
-from kvstore.server.http.dispatch import RequestContext
-from kvstore.server.http.event_source import STREAM_HEADERS
-from kvstore.server.http.guard import cors_headers
-from kvstore.server.http.responses import Problem, Response, overloaded
+from kvstore.server.http.access.guard import cors_headers
+from kvstore.server.http.connections.connection import ServerConnection, track_client
+from kvstore.server.http.pipeline.context import RequestContext
+from kvstore.server.http.pipeline.event_source import STREAM_HEADERS
+from kvstore.server.http.responses.response import Problem, Response, overloaded
 from kvstore.storage.ballot import version_text
 
 WATCHERS_MAX = 20_000

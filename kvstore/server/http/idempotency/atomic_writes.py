@@ -15,11 +15,11 @@ from kvstore.api.idempotency.fingerprints import (
 from kvstore.cluster.model.intents import Applied, decision_of
 from kvstore.cluster.model.operations import Edit
 from kvstore.cluster.transactions.outcomes import Ended, NameReused
-from kvstore.server.http.conditions import Preconditions
-from kvstore.server.http.dispatch import RequestContext
 from kvstore.server.http.idempotency import batches
 from kvstore.server.http.idempotency.replays import NoRecord, read_record
-from kvstore.server.http.responses import Problem, idempotency_key_reused
+from kvstore.server.http.parsing.conditions import Preconditions
+from kvstore.server.http.pipeline.context import RequestContext
+from kvstore.server.http.responses.response import Problem, idempotency_key_reused
 
 Edits = Sequence[tuple[bytes, Edit]]
 

@@ -29,12 +29,12 @@ from kvstore.cluster.model.intents import DECISION_TYPE, VERDICT_KEPT_MS
 from kvstore.cluster.model.keys import REGISTER
 from kvstore.cluster.transactions.outcomes import Once
 from kvstore.errors import KvstoreError
-from kvstore.server.http.access import secret_from_authorization
+from kvstore.server.http.access.authorization import secret_from_authorization
 from kvstore.server.http.backend import MemberState, await_outcome
-from kvstore.server.http.conditions import IDEMPOTENCY_KEY, IF_ABSENT
-from kvstore.server.http.dispatch import RequestContext
 from kvstore.server.http.idempotency.replays import Serve, read_record
-from kvstore.server.http.responses import REPLAYED, Problem, Response, failure_problem, idempotency_key_reused
+from kvstore.server.http.parsing.conditions import IDEMPOTENCY_KEY, IF_ABSENT
+from kvstore.server.http.pipeline.context import RequestContext
+from kvstore.server.http.responses.response import REPLAYED, Problem, Response, failure_problem, idempotency_key_reused
 from kvstore.storage.request_log import RequestId
 
 ASK_AGAIN = "It may be applied, now or later: send the same again, with the same Idempotency-Key, to find out."

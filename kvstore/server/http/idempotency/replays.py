@@ -14,8 +14,8 @@ from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import Found, ReadRequest
 from kvstore.errors import KvstoreError
 from kvstore.server.http.backend import await_outcome
-from kvstore.server.http.dispatch import RequestContext
-from kvstore.server.http.responses import Response, warn_of_earlier_attempt
+from kvstore.server.http.pipeline.context import RequestContext
+from kvstore.server.http.responses.response import Response, warn_of_earlier_attempt
 
 LOOKUP_SHARE = 0.25
 """The share of the request's timeout that one read of the record may take, so that a refusal still comes in time."""

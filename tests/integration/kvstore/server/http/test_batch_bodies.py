@@ -14,7 +14,7 @@ from kvstore.cluster.model.consistency import Level
 from kvstore.errors import KvstoreError
 from kvstore.server.http.handlers import batch
 from kvstore.server.http.handlers.batch import name_of, parse_batch, parse_operation
-from kvstore.server.http.parameters import QueryParams
+from kvstore.server.http.parsing.parameters import QueryParams
 
 CHOICE = QueryParams(Level.STRONG, 2, 2, 5.0)
 PLAIN = '{"operations":[{"op":"put","key":"a","value":"1"}]}'

@@ -16,7 +16,7 @@ from kvstore.cluster.model.requests import WriteOutcome, WriteRequest
 from kvstore.server.auth.keyring import ANYBODY
 from kvstore.server.http.handlers import batch
 from kvstore.server.http.handlers.batch import BatchRun, parse_batch
-from kvstore.server.http.parameters import QueryParams
+from kvstore.server.http.parsing.parameters import QueryParams
 from tests.integration.kvstore.server.http.conftest import Node
 from tests.integration.kvstore.server.http.test_batch_and_listing import post
 from tests.integration.kvstore.server.http.test_fast_path import (

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from kvstore.server.http.conditions import parse_date
+from kvstore.server.http.parsing.conditions import parse_date
 from kvstore.storage.ballot import ballot_of, version_text
 from kvstore.storage.record import Record
 from tests.integration.kvstore.server.http.conftest import Node

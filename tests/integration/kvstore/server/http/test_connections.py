@@ -11,8 +11,8 @@ import pytest
 from aiohttp import web
 from multidict import CIMultiDict
 
-from kvstore.server.http import connection
-from kvstore.server.http.bodies import BodyReader
+from kvstore.server.http.connections import connection
+from kvstore.server.http.parsing.bodies import BodyReader
 from tests.integration.kvstore.server.http.conftest import Node, Start
 from tests.integration.kvstore.server.http.test_lock_waits import until
 from tests.integration.kvstore.server.http.test_wire import HOST, healthy, sample

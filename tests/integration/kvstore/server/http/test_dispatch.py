@@ -8,8 +8,8 @@ import json
 import pytest
 
 from kvstore.api.shared_calls import may_share
-from kvstore.server.http.dispatch import Route
-from kvstore.server.http.overload import VITAL
+from kvstore.server.http.admission.overload import VITAL
+from kvstore.server.http.pipeline.context import Route
 from tests.integration.kvstore.server.http.conftest import Node, Start
 from tests.integration.kvstore.server.http.test_fast_path import GET, ask, go_on, tasks_made, under_way
 

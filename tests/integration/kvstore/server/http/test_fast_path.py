@@ -13,8 +13,9 @@ from typing import Any
 import pytest
 
 from kvstore.cluster.model.requests import WriteOutcome, WriteRequest
-from kvstore.server.http import connection, server
-from kvstore.server.http.connection import ServerConnection
+from kvstore.server.http import server
+from kvstore.server.http.connections import connection
+from kvstore.server.http.connections.connection import ServerConnection
 from kvstore.storage.ballot import ballot_of
 from kvstore.storage.record import Record
 from tests.integration.kvstore.server.http.conftest import Node, Start

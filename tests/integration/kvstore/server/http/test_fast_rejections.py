@@ -10,7 +10,7 @@ import pytest
 
 from kvstore.cluster.admission import controller
 from kvstore.cluster.admission.controller import FEW
-from kvstore.server.http.overload import RejectionDelay
+from kvstore.server.http.admission.overload import RejectionDelay
 from tests.integration.kvstore.server.http.conftest import Node, Start
 from tests.integration.kvstore.server.http.test_fast_path import (
     GET,

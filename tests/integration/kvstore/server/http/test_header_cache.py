@@ -7,7 +7,7 @@ from random import Random
 
 import pytest
 
-from kvstore.server.http import header_cache
+from kvstore.server.http.connections import header_cache
 from tests.integration.kvstore.server.http.conftest import Node
 from tests.integration.kvstore.server.http.test_fast_path import (
     GET,

@@ -18,7 +18,7 @@ from kvstore.cluster.model.requests import (
     Unknown,
     Written,
 )
-from kvstore.server.http import overload
+from kvstore.server.http.admission import overload
 from kvstore.storage.record import Record
 from tests.integration.kvstore.server.http.conftest import Node, Start
 from tests.integration.kvstore.server.http.honest_backend import WRITTEN_MS

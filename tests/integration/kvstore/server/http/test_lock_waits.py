@@ -14,7 +14,7 @@ import pytest
 
 from kvstore.cluster.model.locks.outcomes import AcquireOutcome, Client
 from kvstore.cluster.model.locks.state import Wish
-from kvstore.server.http.connection import TCP_KEEPALIVE_OPTIONS, ServerConnection, WaitingClient
+from kvstore.server.http.connections.connection import TCP_KEEPALIVE_OPTIONS, ServerConnection, WaitingClient
 from tests.integration.kvstore.server.http.conftest import Node, Reply, Start
 from tests.integration.kvstore.server.http.test_wire import sample
 from tests.integration.kvstore.server.http.wire import status_of

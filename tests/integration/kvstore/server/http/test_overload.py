@@ -9,15 +9,15 @@ import pytest
 
 from kvstore.cluster.admission import controller
 from kvstore.cluster.admission.controller import WINDOW_S, Admission
-from kvstore.server.http import connection
-from kvstore.server.http.overload import (
+from kvstore.server.http.admission.overload import (
     LAG_INTERVAL_S,
     LAG_SAMPLES,
     OVERLOADED_DETAIL,
     LoopLagMonitor,
     OverloadRejection,
 )
-from kvstore.server.http.responses import overloaded, problem_response, rejection_receipt
+from kvstore.server.http.connections import connection
+from kvstore.server.http.responses.response import overloaded, problem_response, rejection_receipt
 from tests.integration.kvstore.server.http.conftest import Node, Start
 from tests.integration.kvstore.server.http.test_lock_waits import until
 from tests.integration.kvstore.server.http.test_wire import sample

@@ -11,8 +11,8 @@ import pytest
 from kvstore.api import validation
 from kvstore.cluster.model.consistency import Level
 from kvstore.errors import BadRequest
-from kvstore.server.http.bodies import accepts
-from kvstore.server.http.responses import CODES, age_field, format_receipt, http_date, rejection_receipt
+from kvstore.server.http.parsing.bodies import accepts
+from kvstore.server.http.responses.response import CODES, age_field, format_receipt, http_date, rejection_receipt
 from tests.integration.kvstore.server.http.conftest import Node
 from tests.integration.kvstore.server.http.honest_backend import ThreeNodes
 

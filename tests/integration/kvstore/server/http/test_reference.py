@@ -16,7 +16,7 @@ from kvstore.cluster.model.keys import KEY_BYTES_MAX
 from kvstore.cluster.model.locks.state import NAME_BYTES_MAX, OWNER_BYTES_MAX, PERMITS_MAX
 from kvstore.server.http.handlers.reference import Node as Document
 from kvstore.server.http.handlers.reference import describe
-from kvstore.server.http.parameters import LIST_LIMIT
+from kvstore.server.http.parsing.parameters import LIST_LIMIT
 from tests.integration.kvstore.server.http.conftest import Node
 from tests.support.cluster_harness import ClusterHarness
 from tests.support.repository import ROOT

@@ -8,7 +8,7 @@ import time
 
 import pytest
 
-from kvstore.server.http import connection
+from kvstore.server.http.connections import connection
 from tests.integration.kvstore.server.http.conftest import Node, Start
 from tests.integration.kvstore.server.http.wire import exchange, first_head, status_of
 

@@ -10,8 +10,8 @@ from hypothesis import strategies as st
 
 from kvstore.cluster.model.consistency import Level
 from kvstore.errors import KvstoreError
-from kvstore.server.http import parameters
-from kvstore.server.http.parameters import QueryParams, query_parsers
+from kvstore.server.http.parsing import parameters
+from kvstore.server.http.parsing.parameters import QueryParams, query_parsers
 
 KNOWN = query_parsers(Level.STRONG)
 

@@ -21,11 +21,11 @@ from kvstore.server.auth.keyring import ROOT, Caller, Keyring
 from kvstore.server.auth.rights import Grant, Right, Span
 from kvstore.server.auth.tokens import SECRET
 from kvstore.server.config.node_config import NodeConfig
-from kvstore.server.http.conditions import KV_FENCE, fence_from_headers
-from kvstore.server.http.responses import Problem
+from kvstore.server.http.parsing.conditions import KV_FENCE, fence_from_headers
+from kvstore.server.http.responses.response import Problem
 
 if TYPE_CHECKING:
-    from kvstore.server.http.dispatch import RequestContext, Route
+    from kvstore.server.http.pipeline.context import RequestContext, Route
 
 HEADERS_MET_MAX = 10_000
 BEARER, BASIC = (f'WWW-Authenticate: {scheme} realm="kvstore"\r\n' for scheme in ("Bearer", "Basic"))

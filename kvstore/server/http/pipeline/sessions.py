@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from kvstore.api.sessions import HEADER, Versions
 from kvstore.api.validation import bad
-from kvstore.server.http.dispatch import RequestContext
+from kvstore.server.http.pipeline.context import RequestContext
 
 
 def attach(visit: RequestContext, key: bytes | None = None) -> None:

@@ -160,7 +160,7 @@ def http_date(unix_s: int) -> str:
 # -- problems ----------------------------------------------------------------------------------------------------------
 # Errors as RFC 9457 has them. What a client may conclude stands in `outcome`.
 
-OPENAPI_JSON: bytes = resources.files(__package__).joinpath("openapi.json").read_bytes()
+OPENAPI_JSON: bytes = resources.files("kvstore.server.http").joinpath("openapi.json").read_bytes()
 """What is said of the interface, see reference.py; of its errors here."""
 CODES: dict[str, tuple[int, str]] = {
     code: (told["status"], told["title"]) for code, told in msgspec.json.decode(OPENAPI_JSON)["x-problems"].items()

@@ -23,10 +23,10 @@ import structlog
 from aiohttp import hdrs, web
 
 from kvstore.cluster.runtime.tasks import safely
-from kvstore.server.http.dispatch import ClientInfo, Dispatcher
-from kvstore.server.http.guard import HEADERS_MAX, LINE_BYTES_MAX, reason
-from kvstore.server.http.header_cache import HeaderCache
-from kvstore.server.http.responses import FastRequest, Response
+from kvstore.server.http.access.guard import HEADERS_MAX, LINE_BYTES_MAX, reason
+from kvstore.server.http.connections.header_cache import HeaderCache
+from kvstore.server.http.pipeline.context import ClientInfo, Dispatcher
+from kvstore.server.http.responses.response import FastRequest, Response
 
 KEEP_ALIVE_S = 75.0
 """Longer than the idle time of common proxies, so that they close first and no request meets a closing socket."""

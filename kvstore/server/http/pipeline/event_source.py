@@ -9,8 +9,8 @@ from __future__ import annotations
 from aiohttp.web import BaseRequest
 
 from kvstore.api.paths import EVENT_STREAM, WATCH
-from kvstore.server.http.guard import cors_headers
-from kvstore.server.http.responses import NOSNIFF, Response
+from kvstore.server.http.access.guard import cors_headers
+from kvstore.server.http.responses.response import NOSNIFF, Response
 
 STREAM_HEADERS = (
     f"Content-Type: {EVENT_STREAM}; charset=utf-8\r\nCache-Control: no-store\r\nX-Accel-Buffering: no\r\n{NOSNIFF}"

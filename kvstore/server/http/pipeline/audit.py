@@ -9,11 +9,11 @@ from aiohttp import hdrs
 
 from kvstore.api.error_mapping import rfc3339
 from kvstore.server.auth.tokens import without_secrets
-from kvstore.server.http.access import Scope
-from kvstore.server.http.responses import REPLAYED, Response
+from kvstore.server.http.access.authorization import Scope
+from kvstore.server.http.responses.response import REPLAYED, Response
 
 if TYPE_CHECKING:
-    from kvstore.server.http.dispatch import RequestContext, RouteTable
+    from kvstore.server.http.pipeline.context import RequestContext, RouteTable
 
 
 def lines_of(visit: RequestContext, routes: RouteTable, answer: Response | None) -> list[dict[str, object]]:

@@ -19,7 +19,7 @@ from aiohttp.web import BaseRequest
 from yarl import URL
 
 from kvstore.api.addresses import parse_host
-from kvstore.server.http.responses import AnyRequest, Problem
+from kvstore.server.http.responses.response import AnyRequest, Problem
 
 REMEMBERED_MAX = 1_024
 """Host headers found good; a cluster is called by a handful of names."""

@@ -22,9 +22,9 @@ from multidict import CIMultiDictProxy, istr
 from kvstore.api import validation
 from kvstore.api.limits import BATCH_BYTES_MAX, DEFAULT_CONTENT_TYPE
 from kvstore.cluster.model.locks.vote import VALUE_BYTES_MAX, Proposal
-from kvstore.server.http.json_outline import outline_of
-from kvstore.server.http.parameters import duration_ms
-from kvstore.server.http.responses import CONTINUE, Problem, overloaded
+from kvstore.server.http.parsing.json_outline import outline_of
+from kvstore.server.http.parsing.parameters import duration_ms
+from kvstore.server.http.responses.response import CONTINUE, Problem, overloaded
 
 SMALL_BYTES = 64 << 10
 """No more than this costs hardly more than none."""

@@ -22,7 +22,7 @@ from kvstore.api.validation import bad
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import ALWAYS, Condition, ConditionKind, Conflict, Fence, WriteOutcome
 from kvstore.errors import BadFence
-from kvstore.server.http.parameters import percent_decode
+from kvstore.server.http.parsing.parameters import percent_decode
 from kvstore.storage.ballot import NONE, parse_version, unix_ms_of
 
 Headers = CIMultiDictProxy[str]

@@ -34,16 +34,17 @@ from kvstore.server.auth.audit import AuditLog
 from kvstore.server.auth.failed_attempts import Attempts
 from kvstore.server.auth.keyring import ANYBODY, NOBODY
 from kvstore.server.auth.tokens import without_secrets
-from kvstore.server.http import event_source
-from kvstore.server.http.access import AccessControl, InvalidToken, Requirement, TokenRefreshNeeded
-from kvstore.server.http.audit import lines_of
+from kvstore.server.http.access.authorization import AccessControl, InvalidToken, Requirement, TokenRefreshNeeded
+from kvstore.server.http.access.guard import RequestGuard, problem_of_noise, request_line, to_origin_form
+from kvstore.server.http.admission.overload import NODE, OVERLOADED_DETAIL, VITAL, OverloadController, OverloadRejection
+from kvstore.server.http.admission.value_budget import ValueBudget, release_when_sent
 from kvstore.server.http.backend import ClusterView, NodeBackend
-from kvstore.server.http.bodies import BodyReader
-from kvstore.server.http.conditions import IDEMPOTENCY_KEY
-from kvstore.server.http.guard import RequestGuard, problem_of_noise, request_line, to_origin_form
-from kvstore.server.http.overload import NODE, OVERLOADED_DETAIL, VITAL, OverloadController, OverloadRejection
-from kvstore.server.http.parameters import QueryParams, QueryParser, timeout_in_query
-from kvstore.server.http.responses import (
+from kvstore.server.http.parsing.bodies import BodyReader
+from kvstore.server.http.parsing.conditions import IDEMPOTENCY_KEY
+from kvstore.server.http.parsing.parameters import QueryParams, QueryParser, timeout_in_query
+from kvstore.server.http.pipeline import event_source
+from kvstore.server.http.pipeline.audit import lines_of
+from kvstore.server.http.responses.response import (
     LARGE_BODY_BYTES,
     AnyRequest,
     FastRequest,
@@ -57,7 +58,6 @@ from kvstore.server.http.responses import (
     rejection_receipt,
     warn_of_earlier_attempt,
 )
-from kvstore.server.http.value_budget import ValueBudget, release_when_sent
 from kvstore.server.logs import escape_key
 from kvstore.server.metrics import VERSION, Metrics
 from kvstore.server.tracing import request_trace

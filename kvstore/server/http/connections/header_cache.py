@@ -17,8 +17,8 @@ from multidict import CIMultiDictProxy
 
 from kvstore.api import sessions, shared_calls
 from kvstore.api.paths import CALLS, KEYS
-from kvstore.server.http.conditions import KV_FENCE
-from kvstore.server.http.responses import FastRequest
+from kvstore.server.http.parsing.conditions import KV_FENCE
+from kvstore.server.http.responses.response import FastRequest
 from kvstore.server.tracing import request_trace
 
 Key = TypeVar("Key")

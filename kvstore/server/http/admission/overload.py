@@ -30,9 +30,9 @@ from functools import lru_cache
 
 from kvstore.cluster.admission.controller import Admission
 from kvstore.cluster.model.consistency import Level
-from kvstore.server.http.bodies import BodyReader
-from kvstore.server.http.parameters import QueryParams
-from kvstore.server.http.responses import Problem, Response, overloaded, problem_response
+from kvstore.server.http.parsing.bodies import BodyReader
+from kvstore.server.http.parsing.parameters import QueryParams
+from kvstore.server.http.responses.response import Problem, Response, overloaded, problem_response
 
 VITAL = "vital"
 """The kind of requests that are never refused."""

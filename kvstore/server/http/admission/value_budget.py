@@ -25,11 +25,11 @@ from kvstore.cluster.model.requests import Found, ReadRequest
 from kvstore.cluster.runtime.byte_pool import BytePool, Reservation
 from kvstore.cluster.transactions.outcomes import Once
 from kvstore.server.http.backend import NodeBackend, await_outcome
-from kvstore.server.http.responses import Problem, overloaded
+from kvstore.server.http.responses.response import Problem, overloaded
 from kvstore.storage.record import is_intent
 
 if TYPE_CHECKING:
-    from kvstore.server.http.dispatch import RequestContext
+    from kvstore.server.http.pipeline.context import RequestContext
 
 BUDGET_BYTES = 16 << 20
 """A node needs several times this much memory for the copies in messages, transactions and commits, and it also serves
