@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from kvstore.cli.common import signals
 
-with signals.heeding_signals():  # Ctrl-C may come while the rest is imported
+with signals.handling_signals():  # Ctrl-C may come while the rest is imported
     import gc
     import importlib
     import os
@@ -18,10 +18,17 @@ with signals.heeding_signals():  # Ctrl-C may come while the rest is imported
     from click.core import ParameterSource
 
     from kvstore.api.platforms import IS_POSIX
-    from kvstore.cli.common.errors import CommandFailed, ExitCode, advice_on, exit_code_of, in_words, not_on_windows
+    from kvstore.cli.common.errors import (
+        CommandFailed,
+        ExitCode,
+        advice_for,
+        describe_error,
+        exit_code_of,
+        not_on_windows,
+    )
     from kvstore.cli.common.global_options import DEFAULT_ENDPOINTS, CliOptions
     from kvstore.cli.common.options import OUTPUTS, credentials_options, file_flag, option
-    from kvstore.cli.common.output import NotShown, note, prepare_streams
+    from kvstore.cli.common.output import OutputFailed, note, prepare_streams
     from kvstore.errors import KvstoreError
 
 COMMANDS = {
@@ -125,18 +132,18 @@ def kvstore(context: click.Context, endpoints: str, output: str | None) -> None:
     choices = context.ensure_object(CliOptions)
     if choices.file is not None and context.invoked_subcommand not in ON_A_FILE_TOO:
         raise click.UsageError(f"`kvstore {context.invoked_subcommand}` works on nodes only; leave --file out")
-    choices.named = endpoints
+    choices.address = endpoints
     choices.output = output
-    choices.endpoints_from = context.get_parameter_source("endpoints") or ParameterSource.DEFAULT
+    choices.address_source = context.get_parameter_source("endpoints") or ParameterSource.DEFAULT
 
 
 def main() -> int:
     """The program: what the command line says is done, and its exit code returned, whatever comes from outside."""
     gc.set_threshold(GC_OBJECTS)
     prepare_streams()
-    signals.heed_signals()
+    signals.install_signal_handlers()
     exit_code = run()
-    signals.is_over(exit_code)
+    signals.mark_finished(exit_code)
     gc.freeze()  # The process is about to exit. This spares it several collections over all loaded modules.
     return exit_code
 
@@ -148,7 +155,7 @@ def run() -> int:
         result = kvstore.main(prog_name="kvstore", standalone_mode=False, windows_expand_args=False)
         sys.stdout.flush()
     except (KeyboardInterrupt, click.Abort):
-        return signals.last_words()
+        return signals.report_interruption()
     except click.ClickException as error:
         error.show()
         return error.exit_code
@@ -156,18 +163,18 @@ def run() -> int:
         _complain(str(error))
         return error.code
     except KvstoreError as error:
-        _complain(in_words(error).rstrip("."), advice_on(error))
+        _complain(describe_error(error).rstrip("."), advice_for(error))
         return exit_code_of(error)
-    except NotShown as error:
+    except OutputFailed as error:
         if error.reader_is_gone:  # `kvstore list | head`
             return ExitCode.READER_GONE
-        _complain(str(error), signals.known_of_the_change())
+        _complain(str(error), signals.change_status())
         return ExitCode.UNEXPECTED
     except Exception as error:
         if os.environ.get("KVSTORE_DEBUG"):
             traceback.print_exc()
         told = f"unexpected {type(error).__name__}: {error} (KVSTORE_DEBUG=1 shows where)"
-        _complain(told, signals.known_of_the_change())
+        _complain(told, signals.change_status())
         return ExitCode.UNEXPECTED
     return result if isinstance(result, int) else ExitCode.DONE
 

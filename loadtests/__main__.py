@@ -16,7 +16,7 @@ import click
 import msgspec
 
 from kvstore.cli.common.options import DURATION
-from kvstore.cli.common.progress import Progress
+from kvstore.cli.common.progress import ProgressDisplay
 from kvstore.tools.local.cluster import HOST, ClusterFailed, plain_environment
 from loadtests.cluster import LOCUST_OFFSET, LoadCluster, fresh_cluster, started
 from loadtests.profiles import PROFILES
@@ -85,7 +85,7 @@ def _run(cluster: LoadCluster, profile: str, seconds: float, folder: Path, optio
     process = _start_locust(cluster, folder, options)
     with ExitStack() as stack:
         stack.callback(_end, process)
-        progress = stack.enter_context(Progress(every_s=15.0))
+        progress = stack.enter_context(ProgressDisplay(every_s=15.0))
         progress.say(f"{len(cluster.urls)} nodes: {' '.join(cluster.urls.values())}")
         killing: Iterator[int] = cluster.kill_in_turn(seconds, progress.say) if profile == "chaos" else iter(())
         deaths = 0

@@ -15,7 +15,7 @@ from kvstore.api.addresses import parse_address, parse_host, parse_members, pars
 from kvstore.api.text_values import parts
 from kvstore.cli.common.errors import CommandFailed, ExitCode
 from kvstore.cli.common.global_options import CliOptions
-from kvstore.cli.common.options import NewPath, Read, option, output_option_saying
+from kvstore.cli.common.options import NewPath, ParsedType, option, output_option
 from kvstore.cli.common.output import note, show_rows
 
 if TYPE_CHECKING:
@@ -52,12 +52,12 @@ def _members(text: str) -> list[tuple[str, list[str]]]:
 
 
 @click.command("certs")
-@click.argument("nodes", metavar="[NAME[=HOST,...]]...", nargs=-1, type=Read("node", _node))
-@option("--members", metavar="LIST", type=Read("members", _members), help="The nodes, as `serve` takes them.")
-@option("--client", "clients", metavar="NAME", multiple=True, type=Read("name", _name), help="An application.")
+@click.argument("nodes", metavar="[NAME[=HOST,...]]...", nargs=-1, type=ParsedType("node", _node))
+@option("--members", metavar="LIST", type=ParsedType("members", _members), help="The nodes, as `serve` takes them.")
+@option("--client", "clients", metavar="NAME", multiple=True, type=ParsedType("name", _name), help="An application.")
 @option("--out", metavar="DIR", type=NewPath(file_okay=False), default="certs", help="The folder for all files.")
 @option("--days", metavar="N", type=click.IntRange(1, 3650), help="How long they are valid. [default: 730]")
-@output_option_saying("How to show what was made.")
+@output_option("How to show what was made.")
 @click.pass_obj
 def certs_command(
     choices: CliOptions,

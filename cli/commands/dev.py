@@ -25,9 +25,9 @@ from kvstore.api.text_files import shown_path
 from kvstore.backends.credentials import VARIABLES
 from kvstore.cli.commands.status import is_member
 from kvstore.cli.common.errors import CommandFailed, ExitCode
-from kvstore.cli.common.options import Decorated, NewPath, Read, option, variable_of
+from kvstore.cli.common.options import Decorated, NewPath, ParsedType, env_variable_for, option
 from kvstore.cli.common.output import note
-from kvstore.cli.common.signals import heed_signals, run
+from kvstore.cli.common.signals import install_signal_handlers, run
 from kvstore.cluster.runtime.workers import work_on_all
 from kvstore.server.config.settings import SETTINGS
 from kvstore.tools.local.cluster import (
@@ -105,9 +105,9 @@ def write_json(path: Path, content: Mapping[str, Any]) -> None:
 _OWN_OPTIONS = ("--nodes", "--base-port", "--restart-after", "--zones", "--new-cluster")
 
 
-RESTART_AFTER = Read("duration", lambda text: None if text == "never" else seconds_of(text))
+RESTART_AFTER = ParsedType("duration", lambda text: None if text == "never" else seconds_of(text))
 """Seconds, or None for never."""
-ZONES = Read("zones", lambda text: tuple(zone.strip() for zone in text.split(",") if zone.strip()) or None)
+ZONES = ParsedType("zones", lambda text: tuple(zone.strip() for zone in text.split(",") if zone.strip()) or None)
 
 
 def _root_token_file(text: str) -> Any:
@@ -130,7 +130,9 @@ def _root_token_file(text: str) -> Any:
 @option("--zones", type=ZONES, metavar="A,B,...", help="Zones, dealt out to the nodes in turn.")
 @option("--new-cluster", is_flag=True, help="DATA is a copy: make it a cluster of its own, on other ports.")
 @option("--restart-after", type=RESTART_AFTER, default="5s", help="Start a dead node again after this time, or never.")
-@option("--root-token-file", type=Read("file", _root_token_file), help="Requests need a token; this one may do all.")
+@option(
+    "--root-token-file", type=ParsedType("file", _root_token_file), help="Requests need a token; this one may do all."
+)
 def dev_command(
     *,
     data: Path,
@@ -154,12 +156,12 @@ def dev_command(
     except OSError as error:
         raise CommandFailed(f"{folder} can't be used: {error.strerror}; nothing was started") from error
     signal.signal(signal.SIGINT, signal.SIG_DFL)  # what a script starts with & ignores it, but this shall heed it
-    heed_signals()
+    install_signal_handlers()
     # A node knows settings that are called almost like dev's own options, and like a client's.
-    own = {*map(variable_of, _OWN_OPTIONS), *VARIABLES.values()}
+    own = {*map(env_variable_for, _OWN_OPTIONS), *VARIABLES.values()}
     environment = {name: value for name, value in os.environ.items() if name not in own}
     if root_token_file is not None:
-        environment[variable_of("--root-token-file")] = str(root_token_file.absolute())
+        environment[env_variable_for("--root-token-file")] = str(root_token_file.absolute())
     plans = layout.plans(folder, environment, *(["--new-cluster"] if new_cluster else []))
     return run(_run(layout, LocalCluster(plans, _say), folder, restart_after))
 

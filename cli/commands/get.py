@@ -33,15 +33,15 @@ from kvstore.cli.common.key_requests import (
 )
 from kvstore.cli.common.options import (
     KEY,
-    Command,
+    DashArgumentCommand,
     Decorated,
-    asking_options,
     file_option,
     option,
     reading_options,
+    request_options,
     writing_options,
 )
-from kvstore.cli.common.output import show_fields, visible, write_bytes
+from kvstore.cli.common.output import escape_unprintable, show_fields, write_bytes
 from kvstore.cli.common.value_files import refuse_store, value_of, write_file
 from kvstore.errors import KvstoreError
 from kvstore.values import Delete, Get, Put, Value
@@ -53,13 +53,13 @@ def value_file_option(text: str) -> Callable[[Decorated], Decorated]:
 
 
 def _write(choices: CliOptions, operation: Put | Delete) -> None:
-    what = f"the {'deletion' if isinstance(operation, Delete) else 'write'} of {visible(operation.key)!r}"
+    what = f"the {'deletion' if isinstance(operation, Delete) else 'write'} of {escape_unprintable(operation.key)!r}"
     written = ask(choices, lambda store, terms: store.write(checked(operation), terms), what)
     show_receipt(choices, written.receipt)
     show_fields(receipt_of_write(written), choices.output)
 
 
-@click.command("put", cls=Command)
+@click.command("put", cls=DashArgumentCommand)
 @click.argument("key", type=KEY)
 @click.argument("value", required=False)
 @value_file_option("Write what is in this file; - is stdin.")
@@ -83,7 +83,7 @@ def put_command(
     _write(choices, Put(key, value_of(value, file), version_of(if_match), fence=fence_for(choices, fence), **how))
 
 
-@click.command("get", cls=Command)
+@click.command("get", cls=DashArgumentCommand)
 @click.argument("key", type=KEY)
 @value_file_option("Write the value into this file, whole or not at all; - is stdout.")
 @option(
@@ -116,9 +116,13 @@ def get_command(
     least, known = (version.strip('"') if version else None for version in (at_least, newer_than))
     get = Get(key, fence_for(choices, fence))
     terms = replace(terms_of(choices), at_least=least, newer_than=known)
-    found, more = _from_nodes(choices, get, terms) if choices.is_on_nodes else (_from_store(choices, get, terms), {})
+    found, more = (
+        _from_nodes(choices, get, terms) if choices.targets_cluster else (_from_store(choices, get, terms), {})
+    )
     if found is None:
-        raise CommandFailed(f"the value at {visible(key)!r} is no newer than {known}", ExitCode.CONDITION_FAILED)
+        raise CommandFailed(
+            f"the value at {escape_unprintable(key)!r} is no newer than {known}", ExitCode.CONDITION_FAILED
+        )
     show_receipt(choices, found.receipt, found.expires_in)
     if path is not None:
         write_file(path, found.value)
@@ -157,10 +161,10 @@ def _from_store(choices: CliOptions, get: Get, terms: CallOptions) -> Value | No
     return ask(choices, work)
 
 
-@click.command("exists", cls=Command)
+@click.command("exists", cls=DashArgumentCommand)
 @click.argument("key", type=KEY)
 @file_option
-@asking_options
+@request_options
 @click.pass_obj
 def exists_command(choices: CliOptions, *, key: str) -> ExitCode:
     """Say whether KEY has a value, without fetching it: exit code 0, else 3."""
@@ -169,7 +173,7 @@ def exists_command(choices: CliOptions, *, key: str) -> ExitCode:
     return ExitCode.DONE if exists else ExitCode.NOT_FOUND
 
 
-@click.command("delete", cls=Command)
+@click.command("delete", cls=DashArgumentCommand)
 @click.argument("key", type=KEY, required=False)
 @click.option("--prefix", type=KEY, metavar="PREFIX", help="Delete all keys that start with this, page by page.")
 @click.option("--all", "everything", is_flag=True, help="Let --prefix be empty: every key is meant.")

@@ -11,10 +11,10 @@ from urllib.parse import urlsplit
 import click
 
 from kvstore.api.addresses import Address, without_user
-from kvstore.cli.common.connect import for_reading
-from kvstore.cli.common.errors import GIVE_A_TOKEN, ExitCode
+from kvstore.cli.common.connect import without_creating_file
+from kvstore.cli.common.errors import TOKEN_ADVICE, ExitCode
 from kvstore.cli.common.global_options import CliOptions
-from kvstore.cli.common.options import nodes_options
+from kvstore.cli.common.options import connection_options
 from kvstore.cli.common.output import note
 from kvstore.cli.common.signals import run
 from kvstore.errors import NotAllowed
@@ -27,7 +27,7 @@ _REFUSALS = frozenset({401, 403, 429})
 
 
 @click.command("health")
-@nodes_options
+@connection_options
 @click.pass_obj
 def health_command(choices: CliOptions) -> ExitCode:
     """Exit with 0 when every endpoint is ready for requests. Else with 5, and stderr says which is not, and why.
@@ -36,7 +36,7 @@ def health_command(choices: CliOptions) -> ExitCode:
     as in its container, it uses that node's certificate and root token. A member of an engine is ready when it answers
     a strong read.
     """
-    if not choices.is_on_nodes:
+    if not choices.targets_cluster:
         return _health_of_store(choices)
     code = ExitCode.DONE
     for endpoint in map(without_user, choices.endpoints):
@@ -47,7 +47,7 @@ def health_command(choices: CliOptions) -> ExitCode:
         if (reason := reason_in(status, body)) is None:
             continue
         if status in _REFUSALS:
-            note(f"{endpoint} does not say whether it is ready: {reason.rstrip('.')}; {GIVE_A_TOKEN}")
+            note(f"{endpoint} does not say whether it is ready: {reason.rstrip('.')}; {TOKEN_ADVICE}")
             code = ExitCode.NOT_ALLOWED
         else:
             note(f"{endpoint} is not ready: {reason}")
@@ -56,12 +56,12 @@ def health_command(choices: CliOptions) -> ExitCode:
 
 
 def _health_of_store(choices: CliOptions) -> ExitCode:
-    from kvstore.cli.common.engines import troubles_of  # noqa: PLC0415 - brings the client
+    from kvstore.cli.common.engines import probe_members  # noqa: PLC0415 - brings the client
 
-    with for_reading(choices) as chosen:
+    with without_creating_file(choices) as chosen:
         file = chosen.chosen_file()
         members = chosen.members if file is None else [f"file:{os.path.abspath(file)}"]
-        troubles = run(troubles_of(members, chosen.credentials))
+        troubles = run(probe_members(members, chosen.credentials))
     code = ExitCode.DONE
     for member, error in troubles.items():
         is_refused = isinstance(error, NotAllowed)

@@ -21,22 +21,22 @@ from kvstore.cli.common.key_requests import (
     value_options,
     version_of,
 )
-from kvstore.cli.common.options import DURATION, KEY, Command, editing_options, option, together
-from kvstore.cli.common.output import show_fields, visible, write_bytes
+from kvstore.cli.common.options import DURATION, KEY, DashArgumentCommand, atomic_options, combine_options, option
+from kvstore.cli.common.output import escape_unprintable, show_fields, write_bytes
 from kvstore.cli.common.value_files import value_of
 from kvstore.errors import NotFound
 from kvstore.values import Append, Edit, GetSet, Incr, Touch
 
-_edit_options = together([if_match_option, fence_option, editing_options])
+_edit_options = combine_options([if_match_option, fence_option, atomic_options])
 _ttl_if_new = option("--ttl", type=DURATION, help="A key that this makes expires after this time; others keep theirs.")
 
 
 def _edit(choices: CliOptions, kind: type[Edit], *, if_match: str | None, fence: str | None, **fields: Any) -> Any:
     edit = checked(kind(if_match=version_of(if_match), fence=fence_for(choices, fence), **fields))
-    return ask(choices, lambda store, terms: store.edit(edit, terms), f"the change of {visible(edit.key)!r}")
+    return ask(choices, lambda store, terms: store.edit(edit, terms), f"the change of {escape_unprintable(edit.key)!r}")
 
 
-@click.command("incr", cls=Command)
+@click.command("incr", cls=DashArgumentCommand)
 @click.argument("key", type=KEY)
 @option("--by", type=int, default=1, help="How much to add; below 0, too.")
 @option("--min", type=int, help="A smaller sum is refused, with exit code 4.")
@@ -49,7 +49,7 @@ def incr_command(choices: CliOptions, /, *, key: str, **how: Any) -> None:
     show_number({"key": key}, "value", _edit(choices, Incr, key=key, **how), choices.output)
 
 
-@click.command("append", cls=Command)
+@click.command("append", cls=DashArgumentCommand)
 @click.argument("key", type=KEY)
 @click.argument("value")
 @_ttl_if_new
@@ -61,7 +61,7 @@ def append_command(choices: CliOptions, /, *, value: str, **how: Any) -> None:
     show_fields(receipt_of_write(_edit(choices, Append, value=value_of(value, None), **how)), choices.output)
 
 
-@click.command("touch", cls=Command)
+@click.command("touch", cls=DashArgumentCommand)
 @click.argument("key", type=KEY)
 @option("--ttl", metavar="DURATION", required=True, help="From now on: 30s, 5m, 7d, or never.")
 @_edit_options
@@ -79,7 +79,7 @@ def touch_command(choices: CliOptions, /, *, key: str, ttl: str, **how: Any) -> 
     show_fields({"key": key, "expires_in": ttl_s}, choices.output)
 
 
-@click.command("getset", cls=Command)
+@click.command("getset", cls=DashArgumentCommand)
 @click.argument("key", type=KEY)
 @click.argument("value")
 @value_options

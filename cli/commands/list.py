@@ -13,15 +13,23 @@ from kvstore.backends import prefixes
 from kvstore.backends.store import CallOptions, Store
 from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.key_requests import ask, described, heed_only_the_flag, show_number, show_receipt
-from kvstore.cli.common.options import KEY, Command, asking_options, file_flag, file_option, option, reading_options
-from kvstore.cli.common.output import RowStream, show_fields, visible
-from kvstore.cli.common.progress import Progress
+from kvstore.cli.common.options import (
+    KEY,
+    DashArgumentCommand,
+    file_flag,
+    file_option,
+    option,
+    reading_options,
+    request_options,
+)
+from kvstore.cli.common.output import RowStream, escape_unprintable, show_fields
+from kvstore.cli.common.progress import ProgressDisplay
 
 QUIET_S = 0.5
 """What is over by then shows no progress."""
 
 
-@click.command("list", cls=Command)
+@click.command("list", cls=DashArgumentCommand)
 @click.argument("prefix", type=KEY, default="")
 @option("--limit", type=click.IntRange(min=1), help="Show so many keys at most; all if not said.")
 @option("--values", is_flag=True, help="Show the values, too.")
@@ -49,10 +57,10 @@ def list_command(choices: CliOptions, *, prefix: str, limit: int | None, values:
     ask(choices, work)
 
 
-@click.command("count", cls=Command)
+@click.command("count", cls=DashArgumentCommand)
 @click.argument("prefix", type=KEY, default="")
 @file_option
-@asking_options
+@request_options
 @click.pass_obj
 def count_command(choices: CliOptions, *, prefix: str) -> None:
     """Show how many keys start with PREFIX. No snapshot: they are counted page by page."""
@@ -63,7 +71,7 @@ def count_command(choices: CliOptions, *, prefix: str) -> None:
 
 def delete_prefix(choices: CliOptions, prefix: str) -> None:
     """Deletes them, and shows how many they were."""
-    what = f"the deletion of the keys below {visible(prefix)!r}"
+    what = f"the deletion of the keys below {escape_unprintable(prefix)!r}"
     with _progress("deleted") as told:
         deleted = ask(choices, lambda store, terms: prefixes.delete(store, prefix, terms, told), what)
     show_fields({"prefix": prefix, "deleted": deleted}, choices.output)
@@ -71,5 +79,5 @@ def delete_prefix(choices: CliOptions, prefix: str) -> None:
 
 @contextmanager
 def _progress(done: str) -> Iterator[prefixes.Progress]:
-    with Progress(quiet_s=QUIET_S) as progress:
+    with ProgressDisplay(quiet_s=QUIET_S) as progress:
         yield lambda count: progress.show(f"{count:,} keys {done}", count, None)

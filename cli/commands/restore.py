@@ -8,10 +8,10 @@ from pathlib import Path
 from kvstore.backends.cluster.nodes import Nodes
 from kvstore.cli.common import signals
 from kvstore.cli.common.backup_files import checking, described, failures_told
-from kvstore.cli.common.errors import CommandFailed, ExitCode, in_words
+from kvstore.cli.common.errors import CommandFailed, ExitCode, describe_error
 from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.output import note, show_fields
-from kvstore.cli.common.progress import Progress
+from kvstore.cli.common.progress import ProgressDisplay
 from kvstore.cluster.model.snapshot_entries import Entry
 from kvstore.errors import KvstoreError
 from kvstore.tools.backup.chain import chain_of, entries_of
@@ -31,7 +31,7 @@ def restore_from(choices: CliOptions, files: Sequence[Path]) -> None:
 
     def on_written(entries: Sequence[Entry]) -> None:
         nonlocal keys
-        signals.know(UNFINISHED)
+        signals.set_change_status(UNFINISHED)
         keys += sum(entry.is_value for entry in entries)
         progress.show(f"restore: {keys:,} of {total:,} keys", keys, total)
 
@@ -39,19 +39,19 @@ def restore_from(choices: CliOptions, files: Sequence[Path]) -> None:
         async with Nodes(endpoints, choices.credentials) as nodes:
             await restore(nodes, chain, on_written)
 
-    with failures_told(), Progress() as progress:
+    with failures_told(), ProgressDisplay() as progress:
         chain = chain_of(files)
         for backup in chain:
             backup.check(checking(progress, backup.path))
         total = chain[0].tail.keys if len(chain) == 1 else sum(entry.is_value for entry in entries_of(chain))
     try:
-        with failures_told(), Progress() as progress:  # a bar that was full once tells no time that is left
+        with failures_told(), ProgressDisplay() as progress:  # a bar that was full once tells no time that is left
             signals.run(send())
     except (KvstoreError, CommandFailed) as error:
-        if signals.known_of_the_change():
+        if signals.change_status():
             raise _broken_off(error) from None
         raise
-    signals.know("the backup is restored")
+    signals.set_change_status("the backup is restored")
     if not keys:
         note(f"kvstore: {chain[-1].path} has no keys; if it was made after they were lost, restore an older one")
     moment = described(chain[-1])["moment"]
@@ -79,5 +79,5 @@ def _broken_off(error: KvstoreError | CommandFailed) -> CommandFailed:
     elif tried := error.fields.get("tried"):
         why = "; ".join(f"{endpoint}: {reason}" for endpoint, reason in tried.items())
     else:
-        why = f"of its last request: {in_words(error)}"
+        why = f"of its last request: {describe_error(error)}"
     return CommandFailed(f"the restore broke off ({why})\nkvstore: {UNFINISHED}", ExitCode.UNKNOWN)

@@ -16,9 +16,9 @@ from kvstore.cli.commands.cluster.render import is_under_way, standing
 from kvstore.cli.common.connect import with_nodes
 from kvstore.cli.common.errors import ExitCode
 from kvstore.cli.common.global_options import CliOptions
-from kvstore.cli.common.options import KEY, Command, choices_options, option
+from kvstore.cli.common.options import KEY, DashArgumentCommand, common_options, option
 from kvstore.cli.common.output import note, show_fields, show_rows
-from kvstore.cli.common.progress import Progress
+from kvstore.cli.common.progress import ProgressDisplay
 from kvstore.cluster.rebalancing import outcomes
 from kvstore.cluster.runtime.workers import work_on_all
 from kvstore.errors import KvstoreError, NoNodeReachable, NotAllowed
@@ -45,7 +45,7 @@ class Sighting:
 
 
 @click.command("status")
-@choices_options
+@common_options
 @click.pass_obj
 def status_command(choices: CliOptions) -> None:
     """Show the members, each asked itself.
@@ -216,9 +216,9 @@ def _convergence(overview: Mapping[str, Any]) -> dict[str, Any]:
     }
 
 
-@click.command("replicas", cls=Command)
+@click.command("replicas", cls=DashArgumentCommand)
 @click.argument("key", type=KEY)
-@choices_options
+@common_options
 @click.pass_obj
 def replicas_command(choices: CliOptions, *, key: str) -> None:
     """Show who holds KEY. Of each replica its role and its version, and the key's partition."""
@@ -248,7 +248,7 @@ Report = Mapping[str, Any]
 
 @click.command("repair")
 @option("--partition", type=click.IntRange(min=0), metavar="P", help="Only this partition; all when absent.")
-@choices_options
+@common_options
 @click.pass_obj
 def repair_command(choices: CliOptions, *, partition: int | None) -> int:
     """Compare all replicas now, and bring them together.
@@ -256,7 +256,7 @@ def repair_command(choices: CliOptions, *, partition: int | None) -> int:
     Nodes do this by themselves every few seconds; this does it now and says what differed. Exit code 5 when some
     replica could not be asked, or keys still differ.
     """
-    with Progress("repair", "partitions") as progress:
+    with ProgressDisplay("repair", "partitions") as progress:
         reports = with_nodes(choices, lambda nodes: _repair(nodes, partition, progress))
     summary = _summary(reports)
     show_fields(summary, choices.output)
@@ -265,7 +265,7 @@ def repair_command(choices: CliOptions, *, partition: int | None) -> int:
     return ExitCode.NOT_APPLIED if any(map(summary.get, ("left", "unreachable", "failed"))) else ExitCode.DONE
 
 
-async def _repair(nodes: Nodes, only: int | None, progress: Progress) -> list[Report]:
+async def _repair(nodes: Nodes, only: int | None, progress: ProgressDisplay) -> list[Report]:
     """What came of each partition."""
     from kvstore.backends.cluster.nodes import Request  # noqa: PLC0415 - see cli/opening.py
 

@@ -17,11 +17,19 @@ import click
 from kvstore.api.durations import duration_text, seconds_of
 from kvstore.api.paths import TOKENS, WHOAMI
 from kvstore.cli.common.connect import with_nodes
-from kvstore.cli.common.errors import CommandFailed, ExitCode, in_words
+from kvstore.cli.common.errors import CommandFailed, ExitCode, describe_error
 from kvstore.cli.common.global_options import CliOptions
-from kvstore.cli.common.options import KEY, NewPath, Read, choices_options, nodes_options, option, output_option_saying
-from kvstore.cli.common.output import note, show_fields, show_rows, visible, wants_json
-from kvstore.cli.common.signals import change
+from kvstore.cli.common.options import (
+    KEY,
+    NewPath,
+    ParsedType,
+    common_options,
+    connection_options,
+    option,
+    output_option,
+)
+from kvstore.cli.common.output import escape_unprintable, note, show_fields, show_rows, wants_json
+from kvstore.cli.common.signals import track_change
 from kvstore.errors import OutcomeUnknown
 from kvstore.server.auth.rights import Grant
 
@@ -50,7 +58,7 @@ def _name(text: str) -> str:
 
 
 @click.group("token")
-@choices_options
+@common_options
 def token_command() -> None:
     """Make, list and revoke the tokens that nodes ask for.
 
@@ -60,20 +68,20 @@ def token_command() -> None:
 
 
 @token_command.command("create")
-@click.argument("name", type=Read("name", _name))
+@click.argument("name", type=ParsedType("name", _name))
 @option(
     "--allow",
-    type=Read("right", Grant.parse),
+    type=ParsedType("right", Grant.parse),
     multiple=True,
     metavar="RIGHT:PREFIX",
     help="read, write, lock or admin, for a prefix: read:app/. Once for each; none implies another.",
 )
-@option("--expires", type=Read("duration", _lifetime), help="After this time: 12h, 90d. Never if not said.")
+@option("--expires", type=ParsedType("duration", _lifetime), help="After this time: 12h, 90d. Never if not said.")
 @option(
     "--out", type=NewPath(path_type=Path), metavar="FILE", help="Write it to this new file, which only you may read."
 )
-@nodes_options
-@output_option_saying("json for all that is known of it; else the token alone, in a pipe too.")
+@connection_options
+@output_option("json for all that is known of it; else the token alone, in a pipe too.")
 @click.pass_obj
 def create_command(
     choices: CliOptions, *, name: str, allow: tuple[Grant, ...], expires: float | None, out: Path | None
@@ -105,8 +113,9 @@ def _created(choices: CliOptions, wish: Token) -> dict[str, Any]:
     try:
         return _changed(choices, "making the token", "POST", TOKENS, json.dumps(wish).encode())
     except OutcomeUnknown as error:
-        advice = f"If `kvstore token list` shows {visible(wish['name'])}, nobody has it: revoke it, and make it anew"
-        raise CommandFailed(f"{in_words(error)} {advice}", ExitCode.UNKNOWN) from error
+        shown = escape_unprintable(wish["name"])
+        advice = f"If `kvstore token list` shows {shown}, nobody has it: revoke it, and make it anew"
+        raise CommandFailed(f"{describe_error(error)} {advice}", ExitCode.UNKNOWN) from error
 
 
 @contextmanager
@@ -129,7 +138,7 @@ def _new_file(path: Path) -> Iterator[TextIO]:
 
 
 @token_command.command("list")
-@choices_options
+@common_options
 @click.pass_obj
 def list_command(choices: CliOptions) -> None:
     """Show the names of the tokens, their rights, and when they expire."""
@@ -139,8 +148,8 @@ def list_command(choices: CliOptions) -> None:
 
 
 @token_command.command("revoke")
-@click.argument("name", type=Read("name", _name))
-@choices_options
+@click.argument("name", type=ParsedType("name", _name))
+@common_options
 @click.pass_obj
 def revoke_command(choices: CliOptions, *, name: str) -> None:
     """Have every node refuse the token NAME within 5 seconds. Exit code 3 when there is none."""
@@ -149,7 +158,7 @@ def revoke_command(choices: CliOptions, *, name: str) -> None:
 
 
 @token_command.command("whoami")
-@choices_options
+@common_options
 @click.pass_obj
 def whoami_command(choices: CliOptions) -> None:
     """Show the name and the rights of the token in use."""
@@ -165,7 +174,9 @@ def _changed(choices: CliOptions, what: str, method: str, path: str, body: bytes
 
     async def work(nodes: Nodes) -> dict[str, Any]:
         headers = {"Content-Type": "application/json"} if body else {}
-        answer = await change(what, nodes.ask(Request(method, path, {}, headers, body, is_timed=False), TIMEOUT_S))
+        answer = await track_change(
+            what, nodes.ask(Request(method, path, {}, headers, body, is_timed=False), TIMEOUT_S)
+        )
         return read(answer, lambda said: dict(said.json()), is_read=False)
 
     return with_nodes(choices, work)

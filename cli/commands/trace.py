@@ -19,9 +19,9 @@ from kvstore.cli.common.connect import with_nodes
 from kvstore.cli.common.errors import CommandFailed, ExitCode
 from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.key_requests import terms_of
-from kvstore.cli.common.options import KEY, Command, tracing_options
-from kvstore.cli.common.output import show_fields, visible, wants_json
-from kvstore.cli.common.signals import change
+from kvstore.cli.common.options import KEY, DashArgumentCommand, tracing_options
+from kvstore.cli.common.output import escape_unprintable, show_fields, wants_json
+from kvstore.cli.common.signals import track_change
 from kvstore.cli.common.value_files import value_of
 from kvstore.cluster.protocol.trace_messages import BUDGET_S, Span
 from kvstore.cluster.tracing.attribution import walk
@@ -34,7 +34,7 @@ BAR_MAX = 60
 """Columns for the whole of the request's time."""
 
 
-@click.command("trace", cls=Command)
+@click.command("trace", cls=DashArgumentCommand)
 @click.argument("key", type=KEY)
 # Without a variable: nothing in the environment may turn a look into a write.
 @click.option("--write", metavar="VALUE", help="Trace a write: this replaces the value. - is stdin, @FILE a file.")
@@ -60,7 +60,7 @@ def trace_command(choices: CliOptions, /, *, key: str, write: str | None) -> Non
         endpoint = (await ask_past_older(nodes, greeting, max(timeout_s, TIMEOUT_S))).endpoint
         request = replace(plain, query=query, headers=headers, only=endpoint, is_timed=False)
         asking = nodes.ask(request, timeout_s + BUDGET_S + 1)
-        answer = await (asking if write is None else change(f"the write of {visible(key)!r}", asking))
+        answer = await (asking if write is None else track_change(f"the write of {escape_unprintable(key)!r}", asking))
         if HEADER not in answer.headers:
             told = f"the request was done, but {endpoint} tells no traces: upgrade that node, or ask another"
             raise CommandFailed(told, ExitCode.UNEXPECTED)
@@ -86,7 +86,8 @@ def _show(key: str, told: object, output: str | None) -> None:
     whole = story.span
     status = f"{story.status} {HTTPStatus(story.status).phrase}"
     print(
-        f"{whole.what} {visible(key)}, {story.consistency}, through {whole.node}: {status} in {story.took_ms:.2f} ms\n"
+        f"{whole.what} "
+        f"{escape_unprintable(key)}, {story.consistency}, through {whole.node}: {status} in {story.took_ms:.2f} ms\n"
     )
     print(*_waterfall(whole), "", "Where the time went", sep="\n")
     for share in story.spent:

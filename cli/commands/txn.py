@@ -16,8 +16,8 @@ from kvstore.api.limits import BATCH_BODY_BYTES_MAX
 from kvstore.backends.arguments import checked, checked_comparison
 from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.key_requests import ask, described, fence_for, fence_of, fence_option, lifetime_of, version_of
-from kvstore.cli.common.options import Command, editing_options
-from kvstore.cli.common.output import show_rows, visible
+from kvstore.cli.common.options import DashArgumentCommand, atomic_options
+from kvstore.cli.common.output import escape_unprintable, show_rows
 from kvstore.cli.common.value_files import read_file
 from kvstore.errors import KvstoreError
 from kvstore.values import Compare, Get, GetSet, Incr, Step, Touch
@@ -30,10 +30,10 @@ class _Document(msgspec.Struct, forbid_unknown_fields=True):
     operations: tuple[dict[str, Any], ...] = ()
 
 
-@click.command("txn", cls=Command)
+@click.command("txn", cls=DashArgumentCommand)
 @click.argument("source", metavar="[JSON_FILE]", default="-")
 @fence_option
-@editing_options
+@atomic_options
 @click.pass_obj
 def txn_command(choices: CliOptions, *, source: str, fence: str | None) -> None:
     """Compare, read and change several keys, all or nothing, as JSON_FILE or stdin says.
@@ -56,7 +56,7 @@ def txn_command(choices: CliOptions, *, source: str, fence: str | None) -> None:
         results = ask(choices, lambda store, terms: store.txn(compare, steps, terms), changes)
     except KvstoreError as error:
         if "key" in error.fields:
-            error.detail = f"at {visible(error.fields['key'])!r}: {error.detail}"
+            error.detail = f"at {escape_unprintable(error.fields['key'])!r}: {error.detail}"
         raise
     show_rows("results", [*map(_row, steps, results)], ["key", "version", "value", "old"], choices.output)
 

@@ -16,11 +16,11 @@ import click
 from kvstore.api.paths import value_members
 from kvstore.backends.events import Event
 from kvstore.cli.common.child_process import CannotStart, CommandProcess, reap_orphans
-from kvstore.cli.common.connect import store_of
+from kvstore.cli.common.connect import create_store
 from kvstore.cli.common.errors import CommandFailed, ExitCode
 from kvstore.cli.common.global_options import CliOptions
-from kvstore.cli.common.options import DURATION, Command, option, store_options
-from kvstore.cli.common.output import note, visible, wants_json
+from kvstore.cli.common.options import DURATION, DashArgumentCommand, option, store_options
+from kvstore.cli.common.output import escape_unprintable, note, wants_json
 from kvstore.cli.common.signals import run
 from kvstore.client.async_client import AsyncClient
 
@@ -28,7 +28,7 @@ GRACE_S = 5.0
 """The time between SIGTERM and SIGKILL for a command that still runs when the watch ends."""
 
 
-@click.command("watch", cls=Command)
+@click.command("watch", cls=DashArgumentCommand)
 @click.argument("prefix", default="")
 @click.argument("command", nargs=-1)
 @option("--values", is_flag=True, help="Show the values, too.")
@@ -68,7 +68,7 @@ def watch_command(
         note(f"kvstore: {prefix!r} is taken as the prefix; to run it for all keys, write: watch '' -- COMMAND")
 
     async def follow() -> None:
-        async with AsyncClient(store_of(choices)) as client:
+        async with AsyncClient(create_store(choices)) as client:
             with_values = values or bool(command)
             watch = await client.watch(prefix, values=with_values, initial=initial, after=after, max_outage=max_outage)
             note(f"kvstore: watching {prefix!r}")
@@ -91,7 +91,7 @@ class _Warnings(logging.Handler):
     """Shows the client's warnings, which report outages and resets, on standard error."""
 
     def emit(self, record: logging.LogRecord) -> None:
-        note(f"kvstore: {visible(record.getMessage())}")
+        note(f"kvstore: {escape_unprintable(record.getMessage())}")
 
 
 def _fields(event: Event) -> dict[str, str]:
@@ -104,7 +104,7 @@ def _json(event: Event) -> str:
 
 def _line(event: Event) -> str:
     value = "" if event.value is None else f"  {event.value.decode(errors='backslashreplace')}"
-    return visible(f"{event.version}  {event.kind:6}  {event.key}{value}")
+    return escape_unprintable(f"{event.version}  {event.kind:6}  {event.key}{value}")
 
 
 async def _run_for(event: Event, command: Sequence[str]) -> None:

@@ -9,7 +9,7 @@ from pathlib import Path
 from kvstore.api.error_mapping import rfc3339
 from kvstore.cli.common.errors import CommandFailed, ExitCode
 from kvstore.cli.common.output import note, show_fields
-from kvstore.cli.common.progress import Progress
+from kvstore.cli.common.progress import ProgressDisplay
 from kvstore.errors import KvstoreError
 from kvstore.tools.backup.chain import chain_of
 from kvstore.tools.backup.file import Backup, BackupError, Damaged, OnProgress
@@ -31,7 +31,7 @@ def failures_told() -> Iterator[None]:
         raise CommandFailed(f"{error.filename or 'the backup'}: {error.strerror}; no file was replaced") from None
 
 
-def checking(progress: Progress, path: Path) -> OnProgress:
+def checking(progress: ProgressDisplay, path: Path) -> OnProgress:
     """Shows how far that is."""
     return lambda share: progress.show(f"checking {path.name}: {share:.0%}", share, 1)
 
@@ -50,7 +50,7 @@ def described(backup: Backup) -> dict[str, object]:
 
 def check(path: Path, output: str | None) -> None:
     """With those that it builds on, if they are found. Raises CommandFailed."""
-    with failures_told(), Progress() as progress:
+    with failures_told(), ProgressDisplay() as progress:
         backup = chain_of([path])[-1] if path.is_dir() else Backup(path)
         backup.check(checking(progress, backup.path))
         try:

@@ -22,7 +22,7 @@ if TYPE_CHECKING:  # the client costs a fifth of a second, and `serve` and `--he
 Result = TypeVar("Result")
 
 
-def with_nodes(choices: CliOptions, work: Callable[[Nodes], Awaitable[Result]]) -> Result:
+def with_nodes(options: CliOptions, work: Callable[[Nodes], Awaitable[Result]]) -> Result:
     """What `work` returns, run to its end on an event loop of its own. Raises what it raises.
 
     Each node is asked once: a person is told at once what is wrong, and may try again.
@@ -30,15 +30,15 @@ def with_nodes(choices: CliOptions, work: Callable[[Nodes], Awaitable[Result]]) 
     from kvstore.backends.cluster.nodes import Nodes  # noqa: PLC0415
 
     async def session() -> Result:
-        async with Nodes(choices.endpoints, choices.credentials, is_patient=False) as nodes:
-            with silence_as_unreachable():
+        async with Nodes(options.endpoints, options.credentials, is_patient=False) as nodes:
+            with no_response_as_unreachable():
                 return await work(nodes)
 
     return run(session())
 
 
 @contextmanager
-def silence_as_unreachable() -> Iterator[None]:
+def no_response_as_unreachable() -> Iterator[None]:
     """A read that no node said a word to is told as such."""
     try:
         yield
@@ -49,11 +49,11 @@ def silence_as_unreachable() -> Iterator[None]:
 
 
 def with_store(
-    choices: CliOptions,
+    options: CliOptions,
     work: Callable[[Store], Awaitable[Result]],
     *,
-    is_patient: bool = True,
-    only_reads: bool = False,
+    retry: bool = True,
+    read_only: bool = False,
 ) -> Result:
     """The same with a store: nodes, an engine or a file."""
 
@@ -64,21 +64,21 @@ def with_store(
         finally:
             await store.close()
 
-    with for_reading(choices) if only_reads else nullcontext(choices) as chosen:
-        return run(session(store_of(chosen, is_patient=is_patient)))
+    with without_creating_file(options) if read_only else nullcontext(options) as chosen:
+        return run(session(create_store(chosen, is_patient=retry)))
 
 
 @contextmanager
-def for_reading(choices: CliOptions) -> Iterator[CliOptions]:
+def without_creating_file(options: CliOptions) -> Iterator[CliOptions]:
     """Choices that make no file: in place of one that would be new, an empty one is read, and removed."""
-    file = choices.chosen_file()
+    file = options.chosen_file()
     if file is None or not _would_be_made(file):
-        yield choices
+        yield options
         return
     import tempfile  # noqa: PLC0415 - commands for nodes start faster without it
 
     with tempfile.TemporaryDirectory(prefix="kvstore-") as folder:
-        yield replace(choices, named=f"file:{folder}/empty.db", file=None)
+        yield replace(options, address=f"file:{folder}/empty.db", file=None)
 
 
 def _would_be_made(file: str) -> bool:
@@ -95,17 +95,17 @@ def _would_be_made(file: str) -> bool:
     return False
 
 
-def store_of(choices: CliOptions, *, routing: bool = False, **how: Any) -> Store:
+def create_store(options: CliOptions, *, routing: bool = False, **how: Any) -> Store:
     """The store of these choices, not yet open. how: see store_at(); routing pays for many requests only.
 
     Raises UsageError.
     """
     from kvstore.client.stores import store_at  # noqa: PLC0415
 
-    file = choices.chosen_file()
+    file = options.chosen_file()
     if file is None:
-        with choices.reading_address():
-            return store_at(choices.named, choices.credentials, routing=routing, **how)
+        with options.address_errors_as_usage():
+            return store_at(options.address, options.credentials, routing=routing, **how)
     from kvstore.backends.file.store import FileStore  # noqa: PLC0415
     from kvstore.backends.store import TIMEOUT_S  # noqa: PLC0415
 

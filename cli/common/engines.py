@@ -10,16 +10,16 @@ from kvstore.client.async_client import AsyncClient
 from kvstore.client.stores import store_at
 from kvstore.errors import KvstoreError
 
-ANSWER_WITHIN_S = 3.0
+PROBE_TIMEOUT_S = 3.0
 """Enough for an engine to elect a leader."""
 
 
-async def troubles_of(members: Sequence[str], credentials: Credentials) -> dict[str, KvstoreError]:
+async def probe_members(members: Sequence[str], credentials: Credentials) -> dict[str, KvstoreError]:
     """Those that don't answer a strong read, and why. One that does has a majority behind it."""
 
     async def trouble(member: str) -> KvstoreError | None:
         try:
-            store = store_at(member, credentials, timeout_s=ANSWER_WITHIN_S, is_patient=False)
+            store = store_at(member, credentials, timeout_s=PROBE_TIMEOUT_S, is_patient=False)
             async with AsyncClient(store) as client:
                 await client.lock_info("health")  # needs no right to any key
         except KvstoreError as error:

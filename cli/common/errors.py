@@ -11,7 +11,7 @@ from enum import IntEnum
 from kvstore import errors
 from kvstore.api.connection_problems import connection_problem
 
-GIVE_A_TOKEN = "give a valid token in KVSTORE_TOKEN, or its file with --token-file or KVSTORE_TOKEN_FILE"
+TOKEN_ADVICE = "give a valid token in KVSTORE_TOKEN, or its file with --token-file or KVSTORE_TOKEN_FILE"
 
 
 class ExitCode(IntEnum):
@@ -50,7 +50,7 @@ def not_on_windows(command: str) -> CommandFailed:
     )
 
 
-CODE_OF_ERROR: tuple[tuple[type[errors.KvstoreError], ExitCode], ...] = (
+EXIT_CODE_BY_ERROR: tuple[tuple[type[errors.KvstoreError], ExitCode], ...] = (
     (errors.NoNodeReachable, ExitCode.UNREACHABLE),
     (errors.BadRequest, ExitCode.USAGE),
     (errors.NotAllowed, ExitCode.NOT_ALLOWED),
@@ -72,7 +72,7 @@ def exit_code_of(error: errors.KvstoreError) -> ExitCode:
         return ExitCode.UNREACHABLE
     if isinstance(error, errors.ReadFailed) and error.status == 500:  # nothing is unknown of a read
         return ExitCode.UNEXPECTED
-    return next((code for kind, code in CODE_OF_ERROR if isinstance(error, kind)), ExitCode.UNEXPECTED)
+    return next((code for kind, code in EXIT_CODE_BY_ERROR if isinstance(error, kind)), ExitCode.UNEXPECTED)
 
 
 def _is_unknown_path(error: errors.KvstoreError) -> bool:
@@ -80,10 +80,10 @@ def _is_unknown_path(error: errors.KvstoreError) -> bool:
     return "is_unknown_path" in error.fields
 
 
-def advice_on(error: errors.KvstoreError) -> str:
+def advice_for(error: errors.KvstoreError) -> str:
     """What to do about it on the command line; empty where the error says all."""
     if isinstance(error, errors.NotAllowed) and error.status not in (403, None):  # without one it is an engine's
-        return GIVE_A_TOKEN
+        return TOKEN_ADVICE
     if _is_unknown_path(error):
         return "nothing was done: the node runs an older version than this command; upgrade all nodes"
     if exit_code_of(error) is ExitCode.UNREACHABLE and connection_problem(error) is None:
@@ -91,6 +91,6 @@ def advice_on(error: errors.KvstoreError) -> str:
     return ""
 
 
-def in_words(error: errors.KvstoreError) -> str:
+def describe_error(error: errors.KvstoreError) -> str:
     """What a person is told of it: with status and code, where a node said it."""
     return error.detail if error.status is None else f"{error.detail} ({error.status} {error.code})"

@@ -14,7 +14,7 @@ import click
 from click.core import ParameterSource
 
 from kvstore.api.addresses import kind_of, parse_endpoints, path_of
-from kvstore.cli.common.errors import GIVE_A_TOKEN
+from kvstore.cli.common.errors import TOKEN_ADVICE
 from kvstore.cli.common.output import note
 
 if TYPE_CHECKING:  # the client costs a fifth of a second, and `serve` and `--help` need none
@@ -29,15 +29,15 @@ DEFAULT_ENDPOINTS = ",".join(f"http://127.0.0.1:{port}" for port in (7001, 7002,
 class CliOptions:
     """What stands before or after any command: whom to ask, and how to show the answer."""
 
-    named: str | Sequence[str] = DEFAULT_ENDPOINTS
+    address: str | Sequence[str] = DEFAULT_ENDPOINTS
     """The address, as it was typed: of nodes, an engine or a file."""
     output: str | None = None
     """"table", "json", or None for what suits stdout."""
-    endpoints_from: ParameterSource = ParameterSource.DEFAULT
+    address_source: ParameterSource = ParameterSource.DEFAULT
     """Who says so: nobody, the environment, or the command line."""
     file: str | None = None
     """The file that takes the place of nodes, for commands that work on either."""
-    file_from: ParameterSource = ParameterSource.DEFAULT
+    file_source: ParameterSource = ParameterSource.DEFAULT
     consistency: Consistency | None = None
     r: Count | None = None
     w: Count | None = None
@@ -46,7 +46,7 @@ class CliOptions:
     idempotency_key: str | None = None
     receipt: bool = False
     """Whether to show what stood behind an answer."""
-    files: dict[str, str] = field(default_factory=dict)
+    credential_files: dict[str, str] = field(default_factory=dict)
     """Of the credentials, those that the command line names."""
 
     @cached_property
@@ -54,12 +54,12 @@ class CliOptions:
         """Those, and what the environment says. Raises UsageError."""
         from kvstore.backends.credentials import Credentials  # noqa: PLC0415
 
-        if self.endpoints_from is ParameterSource.COMMANDLINE and "@" in self.named and self.kind != "file":
-            if re.search(r"\bkvs_[^,\s]*@", str(self.named)):
-                raise click.UsageError(f"--endpoints takes no token, {SEEN_BY_OTHERS}: {GIVE_A_TOKEN}")
+        if self.address_source is ParameterSource.COMMANDLINE and "@" in self.address and self.kind != "file":
+            if re.search(r"\bkvs_[^,\s]*@", str(self.address)):
+                raise click.UsageError(f"--endpoints takes no token, {TOKEN_EXPOSURE}: {TOKEN_ADVICE}")
             note("kvstore: others can see a password in --endpoints; give that address in KVSTORE_ENDPOINTS")
         try:
-            credentials = Credentials.of(os.environ, **self.files)
+            credentials = Credentials.of(os.environ, **self.credential_files)
             if self.kind == "cluster":
                 credentials.check(self._endpoints(credentials.scheme))
         except ValueError as fault:
@@ -69,10 +69,10 @@ class CliOptions:
     @property
     def kind(self) -> Literal["cluster", "file", "engine"]:
         """What the address names."""
-        return kind_of(self.named)
+        return kind_of(self.address)
 
     @property
-    def is_on_nodes(self) -> bool:
+    def targets_cluster(self) -> bool:
         """Whether they are kvstore's own. Raises UsageError."""
         return self.chosen_file() is None and self.kind == "cluster"
 
@@ -81,8 +81,8 @@ class CliOptions:
         """An address for each node, or each member of an engine; a file has one. Raises UsageError."""
         from kvstore.client.stores import members_of  # noqa: PLC0415
 
-        with self.reading_address():
-            return members_of(self.named, self.credentials)
+        with self.address_errors_as_usage():
+            return members_of(self.address, self.credentials)
 
     @property
     def endpoints(self) -> tuple[str, ...]:
@@ -92,38 +92,38 @@ class CliOptions:
         return self._endpoints(self.credentials.scheme)
 
     def _endpoints(self, scheme: str) -> tuple[str, ...]:
-        with self.reading_address():
-            return parse_endpoints(self.named, scheme)
+        with self.address_errors_as_usage():
+            return parse_endpoints(self.address, scheme)
 
     @property
     def _where(self) -> str:
-        return "KVSTORE_ENDPOINTS" if self.endpoints_from is _ENVIRONMENT else "--endpoints"
+        return "KVSTORE_ENDPOINTS" if self.address_source is _ENVIRONMENT else "--endpoints"
 
     @contextmanager
-    def reading_address(self) -> Iterator[None]:
+    def address_errors_as_usage(self) -> Iterator[None]:
         """A ValueError becomes a UsageError that says where the address was given."""
         try:
             yield
         except ValueError as fault:
-            may_hold_a_secret = re.search("[@?#]", str(self.named))
-            shown = f" {self.named!r}" if self.kind == "engine" and not may_hold_a_secret else ""
+            may_hold_a_secret = re.search("[@?#]", str(self.address))
+            shown = f" {self.address!r}" if self.kind == "engine" and not may_hold_a_secret else ""
             raise click.UsageError(f"{self._where}{shown}: {fault}") from None
 
     def chosen_file(self) -> str | None:
         """The file to work on, if it is one. Raises UsageError where a file and an address are said in one place."""
-        if self.file is None or NEARNESS[self.endpoints_from] > NEARNESS[self.file_from]:
-            with self.reading_address():
-                return path_of(self.named) if self.kind == "file" else None
-        if self.endpoints_from is not self.file_from:
+        if self.file is None or SOURCE_PRECEDENCE[self.address_source] > SOURCE_PRECEDENCE[self.file_source]:
+            with self.address_errors_as_usage():
+                return path_of(self.address) if self.kind == "file" else None
+        if self.address_source is not self.file_source:
             return self.file
-        one, other = ("KVSTORE_FILE", "KVSTORE_ENDPOINTS") if self.file_from is _ENVIRONMENT else _BOTH_FLAGS
+        one, other = ("KVSTORE_FILE", "KVSTORE_ENDPOINTS") if self.file_source is _ENVIRONMENT else _BOTH_FLAGS
         raise click.UsageError(f"{one} is a file on this machine and {other} are nodes: give one of them")
 
 
 _ENVIRONMENT = ParameterSource.ENVIRONMENT
-NEARNESS = {ParameterSource.DEFAULT: 0, _ENVIRONMENT: 1, ParameterSource.COMMANDLINE: 2}
+SOURCE_PRECEDENCE = {ParameterSource.DEFAULT: 0, _ENVIRONMENT: 1, ParameterSource.COMMANDLINE: 2}
 """What is said nearer to the command wins."""
-SEEN_BY_OTHERS = "which would stand in the list of processes and the history of the shell"
+TOKEN_EXPOSURE = "which would stand in the list of processes and the history of the shell"
 _BOTH_FLAGS = ("--file", "--endpoints")
 _INSTEAD = {
     "status": "`kvstore health` says whether it answers",

@@ -14,12 +14,12 @@ from kvstore.api.durations import seconds_of
 from kvstore.api.paths import value_members
 from kvstore.backends.arguments import idempotency_key_of, maybe
 from kvstore.backends.store import CallOptions, Store
-from kvstore.cli.common.connect import silence_as_unreachable, with_store
+from kvstore.cli.common.connect import no_response_as_unreachable, with_store
 from kvstore.cli.common.errors import CommandFailed, ExitCode
 from kvstore.cli.common.global_options import CliOptions
-from kvstore.cli.common.options import DURATION, option, together
-from kvstore.cli.common.output import note, show_fields, visible
-from kvstore.cli.common.signals import change
+from kvstore.cli.common.options import DURATION, combine_options, option
+from kvstore.cli.common.output import escape_unprintable, note, show_fields
+from kvstore.cli.common.signals import track_change
 from kvstore.errors import KvstoreError
 from kvstore.values import Entry, Fence, Receipt, Value, Written
 
@@ -31,7 +31,7 @@ fence_option = option(
     metavar="LOCK=NUMBER",
     help="Only if no higher fence of that lock was seen here; under `lock run` it is given.",
 )
-value_options = together(
+value_options = combine_options(
     [
         option("--ttl", type=DURATION, help="The value expires after this time: 30s, 5m, 7d. For ever if not said."),
         option("--keep-ttl", is_flag=True, help="It expires when the value that it replaces would have."),
@@ -92,9 +92,9 @@ def is_meant_for_a_read(consistency: str | None, environment: Mapping[str, str])
 
 def heed_only_the_flag(choices: CliOptions) -> None:
     """Of put, get, delete and list, which ask nodes while KVSTORE_FILE names the file that keeps locks."""
-    if choices.file_from is not ParameterSource.COMMANDLINE:
+    if choices.file_source is not ParameterSource.COMMANDLINE:
         choices.file = None
-        if os.environ.get("KVSTORE_FILE") and choices.endpoints_from is ParameterSource.DEFAULT:
+        if os.environ.get("KVSTORE_FILE") and choices.address_source is ParameterSource.DEFAULT:
             note(
                 "kvstore: this command ignores KVSTORE_FILE and asks nodes; to use the file, set "
                 'KVSTORE_ENDPOINTS=file:PATH instead, or write: kvstore --file "$KVSTORE_FILE" ...'
@@ -106,11 +106,11 @@ def ask(choices: CliOptions, work: Callable[[Store, CallOptions], Awaitable[Resu
     terms = terms_of(choices)
 
     def asked(store: Store) -> Awaitable[Result]:
-        return change(changes, work(store, terms)) if changes else work(store, terms)
+        return track_change(changes, work(store, terms)) if changes else work(store, terms)
 
     try:
-        with silence_as_unreachable():
-            return with_store(choices, asked, is_patient=False, only_reads=not changes)
+        with no_response_as_unreachable():
+            return with_store(choices, asked, retry=False, read_only=not changes)
     except KvstoreError as error:
         show_receipt(choices, error.receipt)
         raise
@@ -118,7 +118,7 @@ def ask(choices: CliOptions, work: Callable[[Store, CallOptions], Awaitable[Resu
 
 def no_value(key: str) -> CommandFailed:
     """How a command ends that needs one."""
-    told = f"there is no value at {visible(key)!r}: never written, deleted, or expired"
+    told = f"there is no value at {escape_unprintable(key)!r}: never written, deleted, or expired"
     return CommandFailed(f"{told}; `kvstore list` shows which keys there are", ExitCode.NOT_FOUND)
 
 

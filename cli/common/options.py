@@ -14,12 +14,12 @@ import click
 from click.core import ParameterSource
 
 from kvstore.api.durations import seconds_of
-from kvstore.cli.common.errors import GIVE_A_TOKEN
-from kvstore.cli.common.global_options import NEARNESS, SEEN_BY_OTHERS, CliOptions
+from kvstore.cli.common.errors import TOKEN_ADVICE
+from kvstore.cli.common.global_options import SOURCE_PRECEDENCE, TOKEN_EXPOSURE, CliOptions
 from kvstore.cli.common.output import note
 
 OUTPUTS = ("table", "json")
-LEVELS = ("strong", "weak", "eventual")
+CONSISTENCY_LEVELS = ("strong", "weak", "eventual")
 
 Decorated = TypeVar("Decorated", bound=Callable[..., Any])
 
@@ -27,7 +27,7 @@ _MARK = "\0"
 """No argument of a process has one."""
 
 
-class Command(click.Command):
+class DashArgumentCommand(click.Command):
     """A command whose arguments may begin with a dash where no option can be meant; else it says what to write."""
 
     def make_parser(self, ctx: click.Context) -> Any:
@@ -63,7 +63,7 @@ def _unmarked(value: Any) -> Any:
     return type(value)(map(_unmarked, value)) if isinstance(value, list | tuple) else value
 
 
-def variable_of(flag: str) -> str:
+def env_variable_for(flag: str) -> str:
     """The environment variable of a flag: KVSTORE_IF_MATCH for --if-match."""
     return "KVSTORE_" + flag.lstrip("-").replace("-", "_").upper()
 
@@ -87,15 +87,15 @@ def option(*flags: str, **settings: Any) -> Callable[[Decorated], Decorated]:
     """A click option that is also read from the environment, under its longest flag's name."""
     longest = max((flag.split("/")[0] for flag in flags if flag.startswith("-")), key=len)
     settings.setdefault("show_default", bool(settings.get("default")))
-    return click.option(*flags, cls=_Option, envvar=variable_of(longest), **settings)
+    return click.option(*flags, cls=_Option, envvar=env_variable_for(longest), **settings)
 
 
 def _name_nodes(context: click.Context, _: click.Parameter, value: str | None) -> None:
     """They win over those before the command and over the environment."""
     if value is not None:
         choices = context.ensure_object(CliOptions)
-        choices.named = value
-        choices.endpoints_from = ParameterSource.COMMANDLINE
+        choices.address = value
+        choices.address_source = ParameterSource.COMMANDLINE
 
 
 _endpoints_option = click.option(
@@ -109,7 +109,7 @@ def _remember(context: click.Context, parameter: click.Parameter, value: Any) ->
         setattr(context.ensure_object(CliOptions), str(parameter.name), value)
 
 
-def output_option_saying(text: str) -> Callable[[Decorated], Decorated]:
+def output_option(text: str) -> Callable[[Decorated], Decorated]:
     """`-o` behind the command, explained so; it wins over the one before it and over the environment."""
     kind = click.Choice(OUTPUTS)
     return click.option("-o", "--output", type=kind, expose_value=False, callback=_remember, help=text)
@@ -136,9 +136,9 @@ class NewPath(click.Path):
 def _choose_file(context: click.Context, parameter: click.Parameter, value: str | None) -> None:
     source = context.get_parameter_source(parameter.name or "")
     choices = context.ensure_object(CliOptions)
-    if value is not None and source is not None and NEARNESS[source] >= NEARNESS[choices.file_from]:
+    if value is not None and source is not None and SOURCE_PRECEDENCE[source] >= SOURCE_PRECEDENCE[choices.file_source]:
         choices.file = value
-        choices.file_from = source
+        choices.file_source = source
 
 
 _FILE: dict[str, Any] = {
@@ -153,7 +153,7 @@ file_flag = click.option("--file", **_FILE)
 """The same without its variable."""
 
 
-class Read(click.ParamType):  # type: ignore[type-arg]  # generic from click 8.4 on; an older one will do
+class ParsedType(click.ParamType):  # type: ignore[type-arg]  # generic from click 8.4 on; an older one will do
     """A kind of value that a function reads from its text. What its ValueError says is told as a usage error."""
 
     def __init__(self, name: str, read: Callable[[str], Any]) -> None:
@@ -184,13 +184,13 @@ def _count(text: str) -> int | str:
     return int(text) if text.isdigit() else text
 
 
-DURATION = Read("duration", seconds_of)
+DURATION = ParsedType("duration", seconds_of)
 """250ms, 2s or 1m, as seconds."""
-KEY = Read("key", _key)
-COUNT = Read("count", _count)
+KEY = ParsedType("key", _key)
+COUNT = ParsedType("count", _count)
 
 
-def together(options: Sequence[Callable[[Decorated], Decorated]]) -> Callable[[Decorated], Decorated]:
+def combine_options(options: Sequence[Callable[[Decorated], Decorated]]) -> Callable[[Decorated], Decorated]:
     """Several options as one decorator, shown in this order."""
 
     def apply(command: Decorated) -> Decorated:
@@ -203,7 +203,7 @@ def together(options: Sequence[Callable[[Decorated], Decorated]]) -> Callable[[D
 
 def _refuse_token(_: click.Context, __: click.Parameter, value: str | None) -> None:
     if value is not None:
-        raise click.UsageError(f"no option takes a token, {SEEN_BY_OTHERS}: {GIVE_A_TOKEN}")
+        raise click.UsageError(f"no option takes a token, {TOKEN_EXPOSURE}: {TOKEN_ADVICE}")
 
 
 def _credential(flag: str, text: str) -> Callable[[Decorated], Decorated]:
@@ -211,12 +211,12 @@ def _credential(flag: str, text: str) -> Callable[[Decorated], Decorated]:
 
     def keep(context: click.Context, _: click.Parameter, value: str | None) -> None:
         if value:
-            context.ensure_object(CliOptions).files[name] = value
+            context.ensure_object(CliOptions).credential_files[name] = value
 
     return click.option(flag, f"own_{name}", metavar="FILE", expose_value=False, callback=keep, help=text)
 
 
-credentials_options = together(
+credentials_options = combine_options(
     [
         _credential("--token-file", "Holds the token, unless KVSTORE_TOKEN does."),
         _credential("--ca", "The authority of the nodes' certificates; the system's if not said."),
@@ -225,14 +225,14 @@ credentials_options = together(
         click.option("--token", "own_token", hidden=True, is_eager=True, expose_value=False, callback=_refuse_token),
     ]
 )
-nodes_options = together([_endpoints_option, credentials_options])
-choices_options = together(
+connection_options = combine_options([_endpoints_option, credentials_options])
+common_options = combine_options(
     [
-        nodes_options,
-        output_option_saying("How to show the answer: a table at a terminal, JSON when piped, unless said."),
+        connection_options,
+        output_option("How to show the answer: a table at a terminal, JSON when piped, unless said."),
     ]
 )
-store_options = together([file_option, choices_options])
+store_options = combine_options([file_option, common_options])
 
 
 def _kept(*flags: str, **settings: Any) -> Callable[[Decorated], Decorated]:
@@ -243,7 +243,9 @@ timeout_option = _kept("--timeout", type=DURATION, help="How long to try: 250ms,
 
 
 _level_option = _kept(
-    "--consistency", type=click.Choice(LEVELS), help="How much agreement to pay for; the cluster's default if not said."
+    "--consistency",
+    type=click.Choice(CONSISTENCY_LEVELS),
+    help="How much agreement to pay for; the cluster's default if not said.",
 )
 _r_option = _kept("-r", type=COUNT, help="Replicas that must answer.")
 _w_option = _kept("-w", type=COUNT, help="Replicas that must have it on disk.")
@@ -251,11 +253,11 @@ _receipt_option = _kept("--receipt", is_flag=True, help="Show on stderr what sto
 _idempotency_option = _kept(
     "--idempotency-key", help="The same command with this, within ten minutes, tells the same and changes nothing more."
 )
-asking_options = together([_level_option, _r_option, timeout_option, choices_options])
-reading_options = together([_receipt_option, asking_options])
-writing_options = together(
-    [_idempotency_option, _receipt_option, _level_option, _w_option, timeout_option, choices_options]
+request_options = combine_options([_level_option, _r_option, timeout_option, common_options])
+reading_options = combine_options([_receipt_option, request_options])
+writing_options = combine_options(
+    [_idempotency_option, _receipt_option, _level_option, _w_option, timeout_option, common_options]
 )
-tracing_options = together([_level_option, _r_option, _w_option, timeout_option, choices_options])
-editing_options = together([_idempotency_option, _w_option, timeout_option, store_options])
+tracing_options = combine_options([_level_option, _r_option, _w_option, timeout_option, common_options])
+atomic_options = combine_options([_idempotency_option, _w_option, timeout_option, store_options])
 """Of what is always strong."""

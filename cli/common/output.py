@@ -31,7 +31,7 @@ def wants_json(output: str | None) -> bool:
     return output == "json" or (output is None and not sys.stdout.isatty())
 
 
-def visible(text: str) -> str:
+def escape_unprintable(text: str) -> str:
     """The text on one line, with control characters spelled out: a stranger's key must not steer the terminal."""
     return "".join(sign if sign.isprintable() else sign.encode("unicode_escape").decode() for sign in text)
 
@@ -104,12 +104,12 @@ def print_table(rows: Sequence[Row], columns: Sequence[str], header: bool = True
     """A table as wide as the terminal, or 80 columns elsewhere. It goes without empty columns where it must."""
     import shutil  # noqa: PLC0415 - it loads three compression libraries
 
-    from kvstore.cli.common.table import table_lines, width_of  # noqa: PLC0415 - only who sees a table pays for it
+    from kvstore.cli.common.table import table_lines, table_width  # noqa: PLC0415 - only who sees a table pays for it
 
     room = shutil.get_terminal_size().columns
     titles = [[column.replace("_", " ") for column in columns]] if header else []
     cells = titles + [[_cell(row.get(column)) for column in columns] for row in rows]
-    if width_of(cells) > room:
+    if table_width(cells) > room:
         told = [place for place, column in enumerate(columns) if any(row.get(column) not in (None, "") for row in rows)]
         cells = [[row[place] for place in told] for row in cells]
     for number, line in enumerate(table_lines(cells, room)):
@@ -122,10 +122,10 @@ def _cell(value: Any) -> str:
         return "-"
     if isinstance(value, bool):
         return "yes" if value else "no"
-    return visible(value) if isinstance(value, str) else json_text(value)
+    return escape_unprintable(value) if isinstance(value, str) else json_text(value)
 
 
-class NotShown(Exception):
+class OutputFailed(Exception):
     """Standard output took not all of what was printed."""
 
     def __init__(self, reason: OSError) -> None:
@@ -138,12 +138,12 @@ class _Stdout(io.FileIO):
     """Says once that it takes nothing any more. What follows leads nowhere: Python would try again at its end."""
 
     def write(self, data: bytes) -> int | None:  # type: ignore[override]
-        """As ever, or raises NotShown."""
+        """As ever, or raises OutputFailed."""
         try:
             return super().write(data)
         except OSError as error:
             os.dup2(os.open(os.devnull, os.O_WRONLY), self.fileno())
-            raise NotShown(error) from error
+            raise OutputFailed(error) from error
 
 
 class _Stderr(io.FileIO):

@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from rich.progress import Progress as Bar
 
 
-class Progress:
+class ProgressDisplay:
     """A context manager. Several threads may tell it something."""
 
     def __init__(self, verb: str = "", things: str = "files", *, every_s: float = 2.0, quiet_s: float = 0.0) -> None:
@@ -28,7 +28,7 @@ class Progress:
         self._bar: Bar | None = None
         self.done = self.total = 0
 
-    def __enter__(self) -> Progress:
+    def __enter__(self) -> ProgressDisplay:
         if sys.stderr.isatty():
             from rich.console import Console  # noqa: PLC0415 - only a terminal pays for it
             from rich.progress import BarColumn, Progress, TextColumn, TimeRemainingColumn  # noqa: PLC0415

@@ -45,10 +45,10 @@ _now = _Now()
 
 
 @contextmanager
-def heeding_signals() -> Iterator[None]:
+def handling_signals() -> Iterator[None]:
     """Heeds signals while the body runs."""
     before = {number: signal.getsignal(number) for number in _SIGNALS}
-    heed_signals()
+    install_signal_handlers()
     try:
         yield
     finally:
@@ -56,7 +56,7 @@ def heeding_signals() -> Iterator[None]:
             _handle(number, handler)
 
 
-def heed_signals() -> None:
+def install_signal_handlers() -> None:
     """Heeds signals from now on. One that our caller has us ignore, as nohup does, stays ignored."""
     for number in _SIGNALS:
         if signal.getsignal(number) != signal.SIG_IGN:
@@ -94,10 +94,10 @@ def _heed(number: int, _: FrameType | None) -> None:
     else:
         if os.isatty(2):
             os.write(2, _SHOW_CURSOR)  # a bar of progress hides it
-        os._exit(last_words())
+        os._exit(report_interruption())
 
 
-def last_words() -> int:
+def report_interruption() -> int:
     """Says what is known of a change that was begun. The exit code of a command that was told to end."""
     if _now.known:
         with suppress(OSError):
@@ -105,7 +105,7 @@ def last_words() -> int:
     return _now.exit_code
 
 
-async def change(what: str, work: Awaitable[Result]) -> Result:
+async def track_change(what: str, work: Awaitable[Result]) -> Result:
     """Awaits work that changes data: who is told to end meanwhile says that its outcome is unknown.
 
     what: as in `the outcome of WHAT is unknown`, and in `WHAT is done`.
@@ -120,19 +120,19 @@ async def change(what: str, work: Awaitable[Result]) -> Result:
     return result
 
 
-def know(words: str) -> None:
+def set_change_status(words: str) -> None:
     """What is said from now on of the change, by who is told to end."""
     _now.known = words
 
 
-def known_of_the_change() -> str:
+def change_status() -> str:
     """In words; empty where it was not begun."""
     return _now.known
 
 
-def is_over(exit_code: int) -> None:
+def mark_finished(exit_code: int) -> None:
     """The command is over, and has said so: a signal that still comes changes nothing."""
-    heed_signals()  # an event loop may have taken them
+    install_signal_handlers()  # an event loop may have taken them
     _now.signals = 1
     _now.exit_code = exit_code
     _now.known = ""

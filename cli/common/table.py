@@ -21,7 +21,7 @@ def table_lines(rows: Sequence[Row], width: int) -> Iterator[str]:
 
     What is too long for its column goes on below; the first cell, which names the row, gets lines of its own then.
     """
-    widths = fitted(_widths(rows), width)
+    widths = fit_columns(_widths(rows), width)
     for row in rows:
         cells = [list(_folded(cell, size)) for cell, size in zip(row, widths, strict=True)]
         if len(cells[0]) > 1:
@@ -31,7 +31,7 @@ def table_lines(rows: Sequence[Row], width: int) -> Iterator[str]:
             yield GAP.join(map(set_cell_size, pieces, widths)).rstrip()
 
 
-def width_of(rows: Sequence[Row]) -> int:
+def table_width(rows: Sequence[Row]) -> int:
     """How wide the table is where there is room."""
     widths = _widths(rows)
     return sum(widths) + len(GAP) * (len(widths) - 1)
@@ -41,7 +41,7 @@ def _widths(rows: Sequence[Row]) -> list[int]:
     return [max(map(cell_len, column)) for column in zip(*rows, strict=True)]
 
 
-def fitted(widths: Sequence[int], room: int) -> list[int]:
+def fit_columns(widths: Sequence[int], room: int) -> list[int]:
     """How wide each column may be. The first, that of names, gives way until it is short; then the widest do."""
     room -= len(GAP) * (len(widths) - 1)
     name, *others = widths

@@ -8,7 +8,7 @@ from pathlib import Path
 import click
 
 from kvstore.cli.common.global_options import CliOptions
-from kvstore.cli.common.options import DURATION, NewPath, choices_options, option
+from kvstore.cli.common.options import DURATION, NewPath, common_options, option
 
 KEEP = 7
 EXISTING = click.Path(exists=True, path_type=Path)
@@ -25,7 +25,7 @@ EXISTING = click.Path(exists=True, path_type=Path)
 @option("--to", type=NewPath(file_okay=False, path_type=Path), metavar="DIR", help="A folder that rotates.")
 @option("--keep", type=click.IntRange(1), help=f"How many backups stay in that folder. [default: {KEEP}]")
 @option("--every", type=DURATION, help="Go on, and make one so often: 6h, 1d.")
-@choices_options
+@common_options
 @click.pass_obj
 def backup_command(
     choices: CliOptions,
@@ -72,7 +72,7 @@ def backup_command(
 @click.option(  # This has no environment variable, because giving up data must be deliberate each time.
     "--accept-partial", is_flag=True, help="In place of FILE: end an interrupted restore and serve what it wrote."
 )
-@choices_options
+@common_options
 @click.pass_obj
 def restore_command(choices: CliOptions, files: tuple[Path, ...], accept_partial: bool) -> None:
     """Fill a new, empty cluster of any size from a backup.

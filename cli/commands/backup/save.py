@@ -15,7 +15,7 @@ from kvstore.cli.common.backup_files import checking, described, failures_told
 from kvstore.cli.common.errors import CommandFailed, ExitCode
 from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.output import note, show_fields
-from kvstore.cli.common.progress import Progress
+from kvstore.cli.common.progress import ProgressDisplay
 from kvstore.cluster.runtime.clock import SystemClock
 from kvstore.errors import KvstoreError
 from kvstore.tools.backup import rotation
@@ -73,12 +73,12 @@ def _save(choices: CliOptions, path_at: PathAt, since: Path | None) -> Backup:
         async with Nodes(choices.endpoints, choices.credentials) as nodes:
             return await save_snapshot(nodes, path_at, chain, progress)
 
-    with failures_told(), Progress() as progress:
+    with failures_told(), ProgressDisplay() as progress:
         return signals.run(save(chain_of([since]) if since else []))
 
 
 async def save_snapshot(
-    nodes: Nodes, path_at: PathAt, chain: Sequence[Backup], progress: Progress, prefix: str = ""
+    nodes: Nodes, path_at: PathAt, chain: Sequence[Backup], progress: ProgressDisplay, prefix: str = ""
 ) -> Backup:
     """Saves what has changed since the chain, if any. Raises KvstoreError, BackupError, OSError."""
     for _ in range(ATTEMPTS - 1):
@@ -91,7 +91,9 @@ async def save_snapshot(
     return await _write(nodes, path_at, chain, progress, prefix)
 
 
-async def _write(nodes: Nodes, path_at: PathAt, chain: Sequence[Backup], progress: Progress, prefix: str) -> Backup:
+async def _write(
+    nodes: Nodes, path_at: PathAt, chain: Sequence[Backup], progress: ProgressDisplay, prefix: str
+) -> Backup:
     def show(share: float) -> None:
         progress.show(f"backup: {share:.0%}, {writer.tail.keys:,} keys", share, 1)
 

@@ -11,9 +11,9 @@ import click
 
 from kvstore.cli.common.errors import CommandFailed, ExitCode
 from kvstore.cli.common.global_options import CliOptions
-from kvstore.cli.common.options import choices_options
+from kvstore.cli.common.options import common_options
 from kvstore.cli.common.output import show_fields, wants_json
-from kvstore.cli.common.progress import Progress
+from kvstore.cli.common.progress import ProgressDisplay
 from kvstore.cli.common.signals import run
 from kvstore.storage.engine import FolderLocked, FolderUnusable
 from kvstore.storage.shared_file.schema import is_ours as is_embedded
@@ -25,7 +25,7 @@ _WANTED = "name the folder that the node has as --data"
 
 @click.command("check")
 @click.argument("folder", metavar="DIR", type=click.Path(path_type=Path, readable=False))
-@choices_options
+@common_options
 @click.pass_obj
 def check_command(choices: CliOptions, folder: Path) -> ExitCode:
     """Look for damage in the folder of a stopped node.
@@ -40,7 +40,7 @@ def check_command(choices: CliOptions, folder: Path) -> ExitCode:
     try:
         if (reason := _why_no_folder(folder)) is not None:
             raise FolderUnusable(reason)
-        with Progress() as progress:
+        with ProgressDisplay() as progress:
             found = diagnosis.diagnose(folder, partial(_show, progress))
     except FolderLocked as error:
         raise CommandFailed(f"{error}; stop it first, or ask it with `kvstore status`", ExitCode.USAGE) from None
@@ -59,7 +59,7 @@ def check_command(choices: CliOptions, folder: Path) -> ExitCode:
     return ExitCode.VIOLATION if found.findings else ExitCode.DONE
 
 
-def _show(progress: Progress, what: str, done: int, total: int | None) -> None:
+def _show(progress: ProgressDisplay, what: str, done: int, total: int | None) -> None:
     progress.show(f"check: {done:,} of {total:,} {what}" if total else f"check: {what}", done, total)
 
 

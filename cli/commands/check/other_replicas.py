@@ -13,7 +13,7 @@ from kvstore.api.paths import PLACEMENT
 from kvstore.backends.cluster.nodes import Nodes
 from kvstore.cli.commands.check.diagnosis import Diagnosis
 from kvstore.cli.commands.status import Sighting, ask_everybody, is_member
-from kvstore.cli.common.errors import GIVE_A_TOKEN
+from kvstore.cli.common.errors import TOKEN_ADVICE
 from kvstore.cli.common.global_options import CliOptions
 from kvstore.cluster.link.discovery import who_listens
 from kvstore.cluster.link.handshake import PROTOCOL_VERSION, Identity
@@ -51,9 +51,9 @@ class Others:
 
 async def ask_others(diagnosis: Diagnosis, choices: CliOptions) -> Others:
     """Asks the endpoints that were named, else the members that the folder knows. Silence is no error."""
-    others = Others(files=choices.files)
+    others = Others(files=choices.credential_files)
     topology = diagnosis.topology
-    if choices.endpoints_from is not ParameterSource.DEFAULT:
+    if choices.address_source is not ParameterSource.DEFAULT:
         others.named = choices.endpoints
     if topology is not None and not diagnosis.sharers():
         return others
@@ -87,7 +87,7 @@ async def _endpoint_of(member: Member, topology: Topology, scheme: str) -> str |
 def _sort(sightings: list[Sighting], diagnosis: Diagnosis, others: Others) -> None:
     for one in sightings:
         if one.refusal:
-            others.notes.append(f"{one.address} refuses to tell: {GIVE_A_TOKEN}.")
+            others.notes.append(f"{one.address} refuses to tell: {TOKEN_ADVICE}.")
         elif not one.overview:
             if not any(other.overview or other.refusal for other in sightings):
                 others.notes.append(f"{one.address} does not answer: {one.ready}")

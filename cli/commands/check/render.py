@@ -10,7 +10,7 @@ from typing import Any
 from kvstore.cli.commands.check.advice import Advice
 from kvstore.cli.commands.check.diagnosis import Diagnosis
 from kvstore.cli.commands.check.other_replicas import Others
-from kvstore.cli.common.output import Row, print_table, visible
+from kvstore.cli.common.output import Row, escape_unprintable, print_table
 from kvstore.storage.sqlite.checking.inspection import FINDINGS_MAX
 
 LINES_MAX = 20
@@ -49,7 +49,7 @@ def report_of(diagnosis: Diagnosis, others: Others, advice: Advice) -> dict[str,
 def print_report(report: Row) -> None:
     """The verdict, and then one part for each question."""
     whose = f" (node {report['node']})" if report["node"] else ""
-    print(visible(f"{report['folder']}{whose} is {report['state']}; {report['rows']:,} rows were checked."))
+    print(escape_unprintable(f"{report['folder']}{whose} is {report['state']}; {report['rows']:,} rows were checked."))
     if findings := report["findings"]:
         parts = ", ".join(f"{part} {count:,}" for part, count in Counter(one["part"] for one in findings).items())
         print(f"\nWhat is damaged ({parts}{'' if report['complete'] else '; no more was looked for'})")
@@ -94,4 +94,8 @@ def _table(rows: list[Row]) -> None:
 
 def _paragraph(text: str, indent: str = "") -> None:
     width = shutil.get_terminal_size().columns
-    print(textwrap.fill(visible(text), width, subsequent_indent=indent, break_long_words=False, break_on_hyphens=False))
+    print(
+        textwrap.fill(
+            escape_unprintable(text), width, subsequent_indent=indent, break_long_words=False, break_on_hyphens=False
+        )
+    )

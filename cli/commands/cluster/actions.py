@@ -36,7 +36,7 @@ class Operator:
     async def stage(self, step: str, **fields: object) -> ExitCode:
         """One more step."""
         staging = _settled(lambda: self._members.post(f"{CLUSTER}/{step}", Plan, **fields))
-        show_staged(await signals.change("staging", staging), self._output)
+        show_staged(await signals.track_change("staging", staging), self._output)
         return ExitCode.DONE
 
     async def plan(self) -> ExitCode:
@@ -76,7 +76,7 @@ class Operator:
     async def abort(self) -> ExitCode:
         """Drops what is staged, or turns the change back and waits until it is."""
         before = await self._progress()
-        now = await signals.change("the abort", _settled(lambda: self._members.post(ABORT, Progress)))
+        now = await signals.track_change("the abort", _settled(lambda: self._members.post(ABORT, Progress)))
         was_under_way = is_under_way(before) or is_under_way(now)
         if is_under_way(now):
             now = await follow(self._members, now.change)
@@ -100,7 +100,7 @@ class Operator:
                 ExitCode.USAGE,
             )
         recovery = self._members.post(RECOVER, Loss, accept_data_loss=True, loss_id=loss_id or loss.id)
-        show_loss(await signals.change("the recovery", recovery), self._output)
+        show_loss(await signals.track_change("the recovery", recovery), self._output)
         await follow(self._members, (await self._progress()).change)
         return ExitCode.DONE
 
@@ -120,7 +120,7 @@ class Operator:
     async def _commit(self, plan: Plan, plan_id: str | None) -> None:
         for warning in plan.warnings:
             note(f"warning: {warning}")
-        await signals.change("the commit", _settled(lambda: self._begin(plan, plan_id or plan.id)))
+        await signals.track_change("the commit", _settled(lambda: self._begin(plan, plan_id or plan.id)))
 
     async def _begin(self, plan: Plan, plan_id: str) -> None:
         """May be repeated: the id is of one epoch. Where an earlier try or another person has begun it, all is well."""

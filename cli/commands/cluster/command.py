@@ -11,20 +11,20 @@ from kvstore.api.addresses import parse_address, parse_name
 from kvstore.cli.common.connect import with_nodes
 from kvstore.cli.common.errors import ExitCode
 from kvstore.cli.common.global_options import CliOptions
-from kvstore.cli.common.options import Command, Read, choices_options, option
+from kvstore.cli.common.options import DashArgumentCommand, ParsedType, common_options, option
 
 if TYPE_CHECKING:
     from kvstore.cli.commands.cluster.actions import Operator
 
 
-def _kind(name: str, parse: Callable[[str], object]) -> Read:
+def _kind(name: str, parse: Callable[[str], object]) -> ParsedType:
     def read(text: str) -> str:
         try:
             return str(parse(text))
         except ValueError as wrong:
             raise ValueError(f"{text!r} can't be used: it must be {wrong}") from None
 
-    return Read(name, read)
+    return ParsedType(name, read)
 
 
 def _id(text: str) -> str:
@@ -40,7 +40,7 @@ ZONE = _kind("zone", lambda text: text and parse_name(text))
 
 
 class _InOrder(click.Group):
-    command_class = Command
+    command_class = DashArgumentCommand
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         """As they follow one another."""
@@ -59,7 +59,7 @@ def _stage(step: str, **fields: object) -> ExitCode:
 
 
 @click.group("cluster", cls=_InOrder)
-@choices_options
+@common_options
 def cluster_command() -> None:
     """Change the members while the cluster serves.
 
@@ -70,7 +70,7 @@ def cluster_command() -> None:
 
 @cluster_command.command("join")
 @click.argument("name", type=NAME)
-@choices_options
+@common_options
 def join(name: str) -> ExitCode:
     """Stage: admit NAME, which was started with `serve --join`."""
     return _stage("join", name=name)
@@ -78,7 +78,7 @@ def join(name: str) -> ExitCode:
 
 @cluster_command.command("leave")
 @click.argument("name", type=NAME)
-@choices_options
+@common_options
 def leave(name: str) -> ExitCode:
     """Stage: remove the member NAME, alive or dead."""
     return _stage("leave", name=name)
@@ -87,7 +87,7 @@ def leave(name: str) -> ExitCode:
 @cluster_command.command("replace")
 @click.argument("old", type=NAME)
 @click.argument("new", type=NAME)
-@choices_options
+@common_options
 def replace(old: str, new: str) -> ExitCode:
     """Stage: give all that OLD holds to NEW, and remove OLD.
 
@@ -99,7 +99,7 @@ def replace(old: str, new: str) -> ExitCode:
 @cluster_command.command("address")
 @click.argument("name", type=NAME)
 @click.argument("peer", type=ADDRESS, metavar="HOST:PORT")
-@choices_options
+@common_options
 def address(name: str, peer: str) -> ExitCode:
     """Stage: the other members reach NAME at HOST:PORT."""
     return _stage("address", name=name, address=peer)
@@ -108,7 +108,7 @@ def address(name: str, peer: str) -> ExitCode:
 @cluster_command.command("zone")
 @click.argument("name", type=NAME)
 @click.argument("where", type=ZONE, metavar="ZONE")
-@choices_options
+@common_options
 def zone(name: str, where: str) -> ExitCode:
     """Stage: NAME stands in ZONE; '' is none."""
     return _stage("zone", name=name, zone=where)
@@ -116,21 +116,21 @@ def zone(name: str, where: str) -> ExitCode:
 
 @cluster_command.command("replicas")
 @click.argument("count", type=click.IntRange(1, 9), metavar="N")
-@choices_options
+@common_options
 def replicas(count: int) -> ExitCode:
     """Stage: N nodes hold each key."""
     return _stage("replicas", replicas=count)
 
 
 @cluster_command.command("balance")
-@choices_options
+@common_options
 def balance() -> ExitCode:
     """Stage: move partitions from full members to emptier ones."""
     return _stage("balance")
 
 
 @cluster_command.command("plan")
-@choices_options
+@common_options
 def plan() -> ExitCode:
     """Show what would move where, and what may fail meanwhile.
 
@@ -141,7 +141,7 @@ def plan() -> ExitCode:
 
 @cluster_command.command("commit")
 @option("--plan", "plan_id", type=ID, help="Begin no other plan than the one of this id, as `plan` showed it.")
-@choices_options
+@common_options
 def commit(plan_id: str | None) -> ExitCode:
     """Carry out what is staged, and wait until all is moved.
 
@@ -152,7 +152,7 @@ def commit(plan_id: str | None) -> ExitCode:
 
 @cluster_command.command("progress")
 @option("--no-wait", is_flag=True, help="Show how far it is now, and end.")
-@choices_options
+@common_options
 def progress(*, no_wait: bool) -> ExitCode:
     """Follow the change that is under way to its end.
 
@@ -162,7 +162,7 @@ def progress(*, no_wait: bool) -> ExitCode:
 
 
 @cluster_command.command("abort")
-@choices_options
+@common_options
 def abort() -> ExitCode:
     """Drop what is staged, or turn the change back.
 
@@ -174,7 +174,7 @@ def abort() -> ExitCode:
 @cluster_command.command("recover")
 @click.option("--accept-data-loss", is_flag=True, help="Forget it. No variable stands for this flag.")
 @option("--loss", "loss_id", type=ID, help="Accept no other loss than the one of this id, as it was shown.")
-@choices_options
+@common_options
 def recover(*, accept_data_loss: bool, loss_id: str | None) -> ExitCode:
     """Go on without a majority that is lost for good.
 

@@ -11,7 +11,7 @@ from kvstore.cli.commands.cluster.render import how_far, is_under_way
 from kvstore.cli.commands.cluster.requests import Members
 from kvstore.cli.common import signals
 from kvstore.cli.common.errors import CommandFailed, ExitCode
-from kvstore.cli.common.progress import Progress as Bar
+from kvstore.cli.common.progress import ProgressDisplay as Bar
 from kvstore.cluster.rebalancing.outcomes import Progress
 from kvstore.errors import KvstoreError, NotAllowed
 
@@ -28,10 +28,12 @@ PICK_UP = "`kvstore cluster progress` picks it up"
 
 async def follow(members: Members, number: int) -> Progress:
     """How the change of that number ended. Raises CommandFailed where that can't be learnt."""
-    signals.know(f"the change goes on by itself: {PICK_UP}, and `kvstore cluster abort` turns it back while it can")
+    signals.set_change_status(
+        f"the change goes on by itself: {PICK_UP}, and `kvstore cluster abort` turns it back while it can"
+    )
     with Bar() as bar:
         end = await _watch(members, number, bar)
-    signals.know(f"the change is {end.state}")
+    signals.set_change_status(f"the change is {end.state}")
     with suppress(TimeoutError):
         async with asyncio.timeout(SPREAD_S_MAX):
             while not await members.have_reached(end.epoch):  # noqa: ASYNC110 - other processes set no event

@@ -5,9 +5,9 @@ from __future__ import annotations
 import click
 
 from kvstore.cli.common.global_options import CliOptions
-from kvstore.cli.common.options import DURATION, KEY, credentials_options, option, output_option_saying, together
+from kvstore.cli.common.options import DURATION, KEY, combine_options, credentials_options, option, output_option
 
-_own_credentials = together(
+_own_credentials = combine_options(
     [
         option(f"--{side}-{name}", metavar="FILE", help=f"--{name} for {side.upper()} alone.")
         for side in ("from", "to")
@@ -26,7 +26,7 @@ _own_credentials = together(
 @option("--timeout", type=DURATION, default="1m", help="How long to wait for a side that has stopped answering.")
 @credentials_options
 @_own_credentials
-@output_option_saying("How to show the result: a table at a terminal, JSON when piped, unless said.")
+@output_option("How to show the result: a table at a terminal, JSON when piped, unless said.")
 @click.pass_obj
 def copy_command(
     choices: CliOptions,
@@ -58,7 +58,7 @@ def copy_command(
 
     if only_checks and (follow or delete):
         raise click.UsageError("--check writes nothing, so it goes with neither --follow nor --delete")
-    given = choices.files | {name: file for name, file in files.items() if file}
+    given = choices.credential_files | {name: file for name, file in files.items() if file}
     with failures_told():
         here = endpoints.place_of("FROM", source, given, is_read=True)
         there = endpoints.place_of("TO", target, given, is_read=only_checks)

@@ -17,9 +17,9 @@ from kvstore.cli.commands.backup.save import save_snapshot
 from kvstore.cli.commands.copy.endpoints import THE_SAME, Place
 from kvstore.cli.common import signals
 from kvstore.cli.common.backup_files import checking, described
-from kvstore.cli.common.connect import silence_as_unreachable
-from kvstore.cli.common.errors import CommandFailed, exit_code_of, in_words
-from kvstore.cli.common.progress import Progress
+from kvstore.cli.common.connect import no_response_as_unreachable
+from kvstore.cli.common.errors import CommandFailed, describe_error, exit_code_of
+from kvstore.cli.common.progress import ProgressDisplay
 from kvstore.errors import KvstoreError, NotAllowed
 from kvstore.tools.backup.chain import chain_of
 from kvstore.tools.copy.backup_source import Saved, merge, save
@@ -50,17 +50,17 @@ class Job:
 
     def run(self) -> Report:
         """Raises CommandFailed, UsageError, BackupError, OSError."""
-        with Progress() as self._progress:
+        with ProgressDisplay() as self._progress:
             self._report = Report(self._progress.show, self._progress.say)
             self._quiet_until_s = 0.0
             try:
                 signals.run(self._run())
             except KvstoreError as error:
-                raise _failed(error, signals.known_of_the_change(), "a step failed: ") from None
+                raise _failed(error, signals.change_status(), "a step failed: ") from None
             except OSError as error:
-                if not signals.known_of_the_change():
+                if not signals.change_status():
                     raise
-                raise CommandFailed(f"{error}; {signals.known_of_the_change()}") from None
+                raise CommandFailed(f"{error}; {signals.change_status()}") from None
         return self._report
 
     async def _run(self) -> None:
@@ -91,7 +91,7 @@ class Job:
         side = Side(place.store(), self.prefix, self.patience_s, on_trouble)
         stack.push_async_callback(side.store.close)
         try:
-            with silence_as_unreachable():
+            with no_response_as_unreachable():
                 await side.store.open()
                 await side.glance()
         except KvstoreError as error:
@@ -110,11 +110,11 @@ class Job:
                 backup = await save_snapshot(nodes, lambda _: path, [], self._progress, self.prefix)
         else:
             report.say(WHAT_TRAVELS)
-            signals.know(UNSAVED)
+            signals.set_change_status(UNSAVED)
             backup = await save(source, path, report)
-            signals.know("the backup is written, but not compared with FROM: --check does that")
+            signals.set_change_status("the backup is written, but not compared with FROM: --check does that")
             await check(source, Saved([backup], self.prefix), report)
-        signals.know(COMPLETE)
+        signals.set_change_status(COMPLETE)
         described(backup)
         report.keys = report.written = report.checked = backup.tail.keys
 
@@ -124,7 +124,7 @@ class Job:
                 if await source.is_same_as(target):
                     raise click.UsageError(THE_SAME)
         self._report.say(WHAT_TRAVELS)
-        signals.know(UNFINISHED)
+        signals.set_change_status(UNFINISHED)
         with closing(self._ledger()) as ledger:
             copier = Copier(source, target, ledger, self._report, deletes=self.deletes)
             if self.follows and isinstance(source, Side):
@@ -133,7 +133,7 @@ class Job:
                 await copier.run()
             if not self._report.different.count and not self._report.refused:
                 ledger.forget()
-                signals.know(COMPLETE)
+                signals.set_change_status(COMPLETE)
 
     def _ledger(self) -> Ledger:
         try:
@@ -157,7 +157,9 @@ class Job:
 
 
 def _failed(error: KvstoreError, advice: str, where: str) -> CommandFailed:
-    return CommandFailed(where + "; ".join(filter(None, [in_words(error).rstrip("."), advice])), exit_code_of(error))
+    return CommandFailed(
+        where + "; ".join(filter(None, [describe_error(error).rstrip("."), advice])), exit_code_of(error)
+    )
 
 
 def _own_credentials(error: KvstoreError, role: str) -> str:

@@ -19,7 +19,7 @@ from kvstore.cli.commands.demo.acts import (
 from kvstore.cli.commands.demo.story import NotSeen, Stage, Story
 from kvstore.cli.commands.dev import base_port_option
 from kvstore.cli.common.global_options import CliOptions
-from kvstore.cli.common.options import option, output_option_saying
+from kvstore.cli.common.options import option, output_option
 from kvstore.cli.common.output import note
 from kvstore.cli.common.signals import run
 from kvstore.errors import KvstoreError
@@ -29,7 +29,7 @@ from kvstore.tools.local.cluster import ClusterFailed
 @click.command("demo")
 @option("--keep", is_flag=True, help="Leave the nodes' folders and logs behind, and say where.")
 @base_port_option("Any that are free when absent.")
-@output_option_saying("json: the verdict on stdout, as data, and the story on stderr.")
+@output_option("json: the verdict on stdout, as data, and the story on stderr.")
 @click.pass_obj
 def demo_command(choices: CliOptions, *, keep: bool, base_port: int | None) -> int:
     """Show what this store does, on three real nodes of its own.

@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, TextIO, TypeVar
 
 from kvstore.cli.commands.dev import refuse_busy_ports
 from kvstore.cli.common.errors import ExitCode
-from kvstore.cli.common.output import json_text, note, visible
+from kvstore.cli.common.output import escape_unprintable, json_text, note
 from kvstore.tools.local.cluster import Layout, LocalCluster, free_layout, plain_environment
 
 if TYPE_CHECKING:
@@ -162,7 +162,7 @@ class Story:
         return self._styled(finding.mark, _GREEN if finding.seen else _RED)
 
     def _wrapped(self, text: str, indent: str) -> str:
-        return textwrap.fill(visible(text), self._columns, initial_indent=indent, subsequent_indent=indent)
+        return textwrap.fill(escape_unprintable(text), self._columns, initial_indent=indent, subsequent_indent=indent)
 
     def _styled(self, text: str, style: str) -> str:
         return f"{style}{text}{_PLAIN}" if self._colours else text

@@ -24,12 +24,12 @@ import click
 from kvstore.api.limits import TTL_S_MIN
 from kvstore.api.platforms import IS_POSIX
 from kvstore.cli.commands.import_export.source_folder import SourceFile, Stored, Trouble, files_below, read_file
-from kvstore.cli.common.connect import for_reading, store_of
-from kvstore.cli.common.errors import CommandFailed, ExitCode, exit_code_of, in_words, not_on_windows
+from kvstore.cli.common.connect import create_store, without_creating_file
+from kvstore.cli.common.errors import CommandFailed, ExitCode, describe_error, exit_code_of, not_on_windows
 from kvstore.cli.common.global_options import CliOptions
-from kvstore.cli.common.options import DURATION, KEY, LEVELS, choices_options, option, together
-from kvstore.cli.common.output import note, show_fields, visible, wants_json
-from kvstore.cli.common.progress import Progress
+from kvstore.cli.common.options import CONSISTENCY_LEVELS, DURATION, KEY, combine_options, common_options, option
+from kvstore.cli.common.output import escape_unprintable, note, show_fields, wants_json
+from kvstore.cli.common.progress import ProgressDisplay
 from kvstore.cli.common.signals import run
 from kvstore.cluster.runtime.workers import work_on_all
 from kvstore.errors import BadRequest, NoNodeReachable, NotAllowed, OutcomeUnknown, ReadFailed, Unavailable
@@ -65,10 +65,10 @@ class Report:
     failed: list[Trouble] = field(default_factory=list)
 
 
-_options = together(
+_options = combine_options(
     [
         option("--prefix", type=KEY, default="", help="What keys have in front of the path, as it is: docs/"),
-        option("--consistency", type=click.Choice(LEVELS), default="strong", help="The level."),
+        option("--consistency", type=click.Choice(CONSISTENCY_LEVELS), default="strong", help="The level."),
         option(
             "--concurrency", type=click.IntRange(1, CONCURRENCY_MAX), default=CONCURRENCY, help="Requests at a time."
         ),
@@ -78,7 +78,7 @@ _options = together(
             default=True,
             help="Ask the nodes that hold the keys, rather than the first that answers.",
         ),
-        choices_options,
+        common_options,
     ]
 )
 
@@ -113,7 +113,7 @@ def export_command(choices: CliOptions, /, *, folder: Path, **how: Any) -> int:
         raise not_on_windows("export")
     from kvstore.cli.commands.import_export.target_folder import TargetFolder  # noqa: PLC0415 - it cannot be imported on Windows
 
-    with TargetFolder(folder) as target, for_reading(choices) as source:
+    with TargetFolder(folder) as target, without_creating_file(choices) as source:
         report = _transferred("export", source, partial(export_keys, target), **how)
     return _concluded("export", report, choices)
 
@@ -121,7 +121,7 @@ def export_command(choices: CliOptions, /, *, folder: Path, **how: Any) -> int:
 def _transferred(
     verb: str,
     choices: CliOptions,
-    transfer: Callable[[AsyncClient, str, int, Progress], Awaitable[Report]],
+    transfer: Callable[[AsyncClient, str, int, ProgressDisplay], Awaitable[Report]],
     *,
     prefix: str,
     concurrency: int,
@@ -132,10 +132,10 @@ def _transferred(
     """The report of the work, with progress shown."""
     from kvstore.client.async_client import AsyncClient  # noqa: PLC0415 - see cli/opening.py
 
-    progress = Progress(verb)
+    progress = ProgressDisplay(verb)
     began_s = time.monotonic()
     # Whatever became of a put, the next try puts the same.
-    store = store_of(choices, timeout_s=give_up_after, routing=routing, may_repeat=True)
+    store = create_store(choices, timeout_s=give_up_after, routing=routing, may_repeat=True)
 
     async def session() -> Report:
         async with AsyncClient(store, consistency=consistency) as client:
@@ -150,7 +150,7 @@ def _transferred(
         raise CommandFailed(told, ExitCode.INTERRUPTED) from None
     except (NoNodeReachable, Unavailable, OutcomeUnknown, ReadFailed) as error:
         after = f" after {give_up_after:g} s" if time.monotonic() - began_s > give_up_after / 4 else ""  # or at once
-        told = f"gave up{after}: {in_words(error).rstrip('.')}. The same command carries on from here"
+        told = f"gave up{after}: {describe_error(error).rstrip('.')}. The same command carries on from here"
         raise CommandFailed(told, exit_code_of(error)) from error
 
 
@@ -178,19 +178,21 @@ def _explained(say: Callable[[str], None]) -> Iterator[None]:
 def _concluded(verb: str, report: Report, choices: CliOptions) -> ExitCode:
     """Shows the report and says how the command ends."""
     for trouble in report.failed:
-        note(f"{verb}: left out {visible(trouble.path)}: {trouble.reason}")
+        note(f"{verb}: left out {escape_unprintable(trouble.path)}: {trouble.reason}")
     is_json = wants_json(choices.output)
     failed = [asdict(trouble) for trouble in report.failed] if is_json else len(report.failed)
     fields: dict[str, Any] = {**report.counts, "failed": failed}
     if count := len(report.rest):
-        named = ", ".join(visible(key) for key in sorted(report.rest)[:NAMED_MAX])
+        named = ", ".join(escape_unprintable(key) for key in sorted(report.rest)[:NAMED_MAX])
         note(f"{_REST[report.rest_is]}: {named}" + (f" and {count - NAMED_MAX} more" if count > NAMED_MAX else ""))
         fields[report.rest_is] = report.rest if is_json and report.rest_is == "expired" else count
     show_fields(fields, choices.output)
     return ExitCode.UNEXPECTED if report.failed else ExitCode.DONE
 
 
-async def import_files(folder: Path, client: AsyncClient, prefix: str, concurrency: int, progress: Progress) -> Report:
+async def import_files(
+    folder: Path, client: AsyncClient, prefix: str, concurrency: int, progress: ProgressDisplay
+) -> Report:
     """Stores every file below the folder. Raises KvstoreError or CommandFailed for what would stop all others, too."""
     found = await asyncio.to_thread(lambda: list(files_below(folder, prefix)))
     report = Report({"stored": 0, "unchanged": 0}, "expired")
@@ -218,7 +220,7 @@ async def import_files(folder: Path, client: AsyncClient, prefix: str, concurren
         except BadRequest as error:
             if exit_code_of(error) is not ExitCode.USAGE:
                 raise
-            report.failed.append(Trouble(file.path, in_words(error)))  # the others may well be stored
+            report.failed.append(Trouble(file.path, describe_error(error)))  # the others may well be stored
         progress.advance()
 
     progress.start(len(files))
@@ -245,7 +247,7 @@ async def write(client: AsyncClient, key: str, stored: Stored) -> bool:
 
 
 async def export_keys(
-    target: TargetFolder, client: AsyncClient, prefix: str, concurrency: int, progress: Progress
+    target: TargetFolder, client: AsyncClient, prefix: str, concurrency: int, progress: ProgressDisplay
 ) -> Report:
     """Writes every key that begins with the prefix, without it.
 

@@ -23,21 +23,29 @@ from kvstore.cli.commands.lock.run import (
 from kvstore.cli.common.connect import with_store
 from kvstore.cli.common.errors import CommandFailed, ExitCode
 from kvstore.cli.common.global_options import CliOptions
-from kvstore.cli.common.options import KEY, Command, choices_options, option, store_options, timeout_option, together
-from kvstore.cli.common.output import show_fields, show_rows, visible
-from kvstore.cli.common.signals import change
+from kvstore.cli.common.options import (
+    KEY,
+    DashArgumentCommand,
+    combine_options,
+    common_options,
+    option,
+    store_options,
+    timeout_option,
+)
+from kvstore.cli.common.output import escape_unprintable, show_fields, show_rows
+from kvstore.cli.common.signals import track_change
 from kvstore.errors import LockHeld
 
 if TYPE_CHECKING:
     from kvstore.backends.store import Store
     from kvstore.values import Decision, Holder, Lease, LockInfo
 
-_on_store = together([timeout_option, store_options])
-_of_holder = together([name_argument, token_argument, _on_store])
+_on_store = combine_options([timeout_option, store_options])
+_of_holder = combine_options([name_argument, token_argument, _on_store])
 
 
 @click.group("lock")
-@choices_options
+@common_options
 def lock_command() -> None:
     """Take, renew, give back and look at locks, on nodes or on a file.
 
@@ -51,7 +59,7 @@ lock_command.add_command(run_command)
 
 
 @click.group("elect")
-@choices_options
+@common_options
 def elect_command() -> None:
     """Elect a leader and keep it, on nodes or on a file.
 
@@ -61,7 +69,7 @@ def elect_command() -> None:
     """
 
 
-@lock_command.command("acquire", cls=Command)
+@lock_command.command("acquire", cls=DashArgumentCommand)
 @name_argument
 @lease_options
 @option("--owner", help="Who holds it, for others to see. [default: user@host:pid of the caller]")
@@ -77,7 +85,7 @@ def acquire_command(choices: CliOptions, /, *, name: str, owner: str | None, **w
     show_fields({**asdict(lease), "ttl": _seconds(lease.ttl)}, choices.output)
 
 
-@elect_command.command("campaign", cls=Command)
+@elect_command.command("campaign", cls=DashArgumentCommand)
 @name_argument
 @lease_options
 @option("--candidate", help="Who wants to lead, for others to see. [default: user@host:pid of the caller]")
@@ -102,7 +110,7 @@ def _taken(
 
     async def take(store: Store) -> Lease:
         grant = store.acquire(name, owner=who, ttl_s=ttl, wait_s=wait, permits=permits, timeout_s=choices.timeout)
-        return await change(f"taking {what} {visible(name)!r} for {ttl:g} s", grant)
+        return await track_change(f"taking {what} {escape_unprintable(name)!r} for {ttl:g} s", grant)
 
     try:
         return with_store(choices, take)
@@ -149,13 +157,15 @@ def _by_token(choices: CliOptions, done: str, what: str, name: str, token: str) 
 
     async def work(store: Store) -> None:
         step = store.renew if done == "renewed" else store.release
-        await change(f"{doing} {what} {visible(name)!r}", step(name, secret, timeout_s=choices.timeout))
+        await track_change(
+            f"{doing} {what} {escape_unprintable(name)!r}", step(name, secret, timeout_s=choices.timeout)
+        )
 
     with_store(choices, work)
     show_fields({"name": name, done: True}, choices.output)
 
 
-@lock_command.command("show", cls=Command)
+@lock_command.command("show", cls=DashArgumentCommand)
 @name_argument
 @_on_store
 @click.pass_obj
@@ -164,7 +174,7 @@ def show_command(choices: CliOptions, *, name: str) -> None:
     show_fields(_fields(_found(choices, "the lock", name)), choices.output)
 
 
-@elect_command.command("leader", cls=Command)
+@elect_command.command("leader", cls=DashArgumentCommand)
 @name_argument
 @_on_store
 @click.pass_obj
@@ -177,19 +187,19 @@ def leader_command(choices: CliOptions, *, name: str) -> None:
 
 def _found(choices: CliOptions, what: str, name: str) -> LockInfo:
     """Raises CommandFailed where nobody holds it."""
-    info = with_store(choices, lambda store: store.lock_info(name, timeout_s=choices.timeout), only_reads=True)
+    info = with_store(choices, lambda store: store.lock_info(name, timeout_s=choices.timeout), read_only=True)
     if info is None:
-        raise CommandFailed(f"nobody holds {what} {visible(name)!r}", ExitCode.NOT_FOUND)
+        raise CommandFailed(f"nobody holds {what} {escape_unprintable(name)!r}", ExitCode.NOT_FOUND)
     return info
 
 
-@lock_command.command("list", cls=Command)
+@lock_command.command("list", cls=DashArgumentCommand)
 @click.argument("prefix", type=KEY, default="")
 @_on_store
 @click.pass_obj
 def list_command(choices: CliOptions, *, prefix: str) -> None:
     """Show the locks that are held, those whose names start with PREFIX."""
-    infos = with_store(choices, lambda store: store.locks(prefix, timeout_s=choices.timeout), only_reads=True)
+    infos = with_store(choices, lambda store: store.locks(prefix, timeout_s=choices.timeout), read_only=True)
     columns = ("name", "holder", "fence", "lease", "expires_in", "waiters", "permits")
     show_rows("locks", list(map(_fields, infos)), columns, choices.output)
 
@@ -208,7 +218,7 @@ def _seconds(seconds: float) -> str:
     return f"{seconds:g}s"
 
 
-@click.command("vote", cls=Command)
+@click.command("vote", cls=DashArgumentCommand)
 @name_argument
 @click.argument("candidate", type=KEY, required=False)
 @option("--value", metavar="JSON", help="What CANDIDATE proposes; all are told the winner's. null if not said.")
@@ -229,11 +239,13 @@ def vote_command(choices: CliOptions, *, name: str, candidate: str | None, value
         if candidate is None:
             return await store.decision(name, timeout_s=choices.timeout)
         decision = store.propose(name, candidate, proposal, timeout_s=choices.timeout)
-        return await change(f"proposing {visible(candidate)!r} in the vote {visible(name)!r}", decision)
+        return await track_change(
+            f"proposing {escape_unprintable(candidate)!r} in the vote {escape_unprintable(name)!r}", decision
+        )
 
-    decision = with_store(choices, work, only_reads=candidate is None)
+    decision = with_store(choices, work, read_only=candidate is None)
     if decision is None:
-        told = f"nothing is decided in the vote {visible(name)!r}; who gives a CANDIDATE takes part"
+        told = f"nothing is decided in the vote {escape_unprintable(name)!r}; who gives a CANDIDATE takes part"
         raise CommandFailed(told, ExitCode.NOT_FOUND)
     fields = asdict(decision)
     if candidate is None:

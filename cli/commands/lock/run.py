@@ -27,11 +27,20 @@ import click
 from kvstore.api.durations import seconds_of
 from kvstore.backends.credentials import VARIABLES
 from kvstore.cli.common.child_process import CannotStart, CommandProcess, refuse_what_is_missing, take_signals
-from kvstore.cli.common.connect import store_of
+from kvstore.cli.common.connect import create_store
 from kvstore.cli.common.errors import CommandFailed, ExitCode
 from kvstore.cli.common.global_options import CliOptions
-from kvstore.cli.common.options import DURATION, KEY, Command, Read, option, store_options, together, variable_of
-from kvstore.cli.common.output import note, visible
+from kvstore.cli.common.options import (
+    DURATION,
+    KEY,
+    DashArgumentCommand,
+    ParsedType,
+    combine_options,
+    env_variable_for,
+    option,
+    store_options,
+)
+from kvstore.cli.common.output import escape_unprintable, note
 from kvstore.errors import KvstoreError, LockHeld, LockLost, NotAllowed
 
 if TYPE_CHECKING:
@@ -68,12 +77,12 @@ def _wait_seconds(text: str) -> float:
 
 name_argument = click.argument("name", type=KEY)
 token_argument = click.argument("token", envvar="KVSTORE_LOCK_TOKEN", required=False, callback=_lock_token)
-lease_options = together(
+lease_options = combine_options(
     [
         option("--ttl", type=DURATION, default="10s", help="The lease: it lasts so long unrenewed."),
         option(
             "--wait",
-            type=Read("duration", _wait_seconds),
+            type=ParsedType("duration", _wait_seconds),
             default="0s",
             help="How long to wait while others hold it: 30s, 12h, or `forever`. The wait goes on through an outage.",
         ),
@@ -87,7 +96,7 @@ permits_option = option(
 )
 
 
-class TokenCommand(Command):
+class TokenCommand(DashArgumentCommand):
     """A command that takes a token, which may begin with a dash: whoever drew it had no options in mind."""
 
     def is_argument(self, word: str, known: set[str]) -> bool:
@@ -120,12 +129,12 @@ def token_of(argument: str) -> str:
 
 def held(name: str, what: str, error: LockHeld, waited_s: float) -> CommandFailed:
     """The end of a command that did not get the lock: by whom it is held, and what to do."""
-    by = f"held by {visible(error.holder)}" if error.holder else "held by others"
+    by = f"held by {escape_unprintable(error.holder)}" if error.holder else "held by others"
     when = ""
     if error.retry_after is not None:
         when = f"; unless that lease is renewed, it may be free in {error.retry_after:.0f} s"
     hint = f"after waiting for {waited_s:g} s" if waited_s else "--wait 30s stands in line"
-    return CommandFailed(f"{what} {visible(name)!r} is {by}{when} ({hint})", ExitCode.CONDITION_FAILED)
+    return CommandFailed(f"{what} {escape_unprintable(name)!r} is {by}{when} ({hint})", ExitCode.CONDITION_FAILED)
 
 
 GRACE_S = 2.0
@@ -136,7 +145,7 @@ GRACE_SHARE = 1 / 3
 _OWN_OPTIONS = ("--ttl", "--wait", "--owner", "--permits")
 
 
-@click.command("run", cls=Command)
+@click.command("run", cls=DashArgumentCommand)
 @name_argument
 @click.argument("command", nargs=-1, required=True, type=click.UNPROCESSED)
 @lease_options
@@ -203,7 +212,7 @@ class LockRun:
 
         self._task = asyncio.current_task()
         taken = take_signals(self._heed)
-        async with AsyncClient(store_of(self._choices)) as client:
+        async with AsyncClient(create_store(self._choices)) as client:
             lock = client.lock(self._name, ttl=self._ttl_s, wait=self._wait_s, owner=self._owner, permits=self._permits)
             try:
                 await lock.acquire()
@@ -262,7 +271,8 @@ class LockRun:
             return False
         except KvstoreError as error:
             note(
-                f"kvstore: the lock {visible(self._name)!r} could not be given back; its lease frees it within "
+                f"kvstore: the lock "
+                f"{escape_unprintable(self._name)!r} could not be given back; its lease frees it within "
                 f"{self._ttl_s:g} s: {error}"
             )
         return True
@@ -272,12 +282,12 @@ class LockRun:
             lock.check()
         except LockLost as error:
             is_refused = isinstance(error.__cause__, NotAllowed)
-            return visible(error.detail), ExitCode.NOT_ALLOWED if is_refused else ExitCode.CONDITION_FAILED
-        why = f"The lock {visible(self._name)!r} could not be renewed, and its lease is almost over."
+            return escape_unprintable(error.detail), ExitCode.NOT_ALLOWED if is_refused else ExitCode.CONDITION_FAILED
+        why = f"The lock {escape_unprintable(self._name)!r} could not be renewed, and its lease is almost over."
         return why, ExitCode.CONDITION_FAILED
 
     def _lost(self, what: str, code: ExitCode = ExitCode.CONDITION_FAILED) -> CommandFailed:
-        return CommandFailed(f"the lock {visible(self._name)!r} was lost: {what}", code)
+        return CommandFailed(f"the lock {escape_unprintable(self._name)!r} was lost: {what}", code)
 
 
 def grace_s_of(ttl_s: float) -> float:
@@ -290,7 +300,7 @@ def environment_of(ours: Mapping[str, str], choices: CliOptions, name: str, fenc
 
     A lease in KVSTORE_TTL, say, would be taken by `kvstore put` for the time after which its value expires.
     """
-    dropped = {variable_of(flag) for flag in _OWN_OPTIONS} | {"KVSTORE_FENCE", "KVSTORE_FILE", "KVSTORE_ENDPOINTS"}
+    dropped = {env_variable_for(flag) for flag in _OWN_OPTIONS} | {"KVSTORE_FENCE", "KVSTORE_FILE", "KVSTORE_ENDPOINTS"}
     file = choices.chosen_file()
     if file is None:
         dropped.update(VARIABLES.values())

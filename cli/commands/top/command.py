@@ -12,7 +12,7 @@ import msgspec
 from kvstore.cli.commands.top.source import Source
 from kvstore.cli.common.connect import with_nodes
 from kvstore.cli.common.global_options import CliOptions
-from kvstore.cli.common.options import DURATION, nodes_options, option, output_option_saying
+from kvstore.cli.common.options import DURATION, connection_options, option, output_option
 from kvstore.cli.common.output import show_fields
 
 INTERVAL_S_MIN = 0.1
@@ -22,8 +22,8 @@ INTERVAL_S_MIN = 0.1
 @click.command("top")
 @option("--once", is_flag=True, help="Print one snapshot and end, as when piped.")
 @option("--interval", type=DURATION, default="1s", help="Between two looks: 500ms, 5s.")
-@nodes_options
-@output_option_saying("Tables, also when piped; or one snapshot as JSON.")
+@connection_options
+@output_option("Tables, also when piped; or one snapshot as JSON.")
 @click.pass_obj
 def top_command(choices: CliOptions, once: bool, interval: float) -> None:
     """Show requests and times live, and which node is slow.

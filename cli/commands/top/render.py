@@ -9,8 +9,8 @@ from rich.filesize import decimal
 from rich.text import Text
 
 from kvstore.api.stats_report import MemberStats, Report, State
-from kvstore.cli.common.output import visible
-from kvstore.cli.common.table import Row, table_lines, width_of
+from kvstore.cli.common.output import escape_unprintable
+from kvstore.cli.common.table import Row, table_lines, table_width
 from kvstore.cluster.model.stats import Times, Traffic
 
 BAR_CELLS = 12
@@ -30,7 +30,11 @@ def page(report: Report, width: int) -> Text:
     words = [(title, "dim"), *_findings(report)]
     slow = {one.member for one in report.slow}
     lines = [
-        *(Text(line, style) for text, style in words for line in wrap(visible(text), width, subsequent_indent="  ")),
+        *(
+            Text(line, style)
+            for text, style in words
+            for line in wrap(escape_unprintable(text), width, subsequent_indent="  ")
+        ),
         Text(),
         *_table([_MEMBERS, *(_member(member, member.name in slow) for member in report.members)], width),
         Text(),
@@ -82,8 +86,8 @@ def _requests(members: Sequence[MemberStats], width: int) -> list[Text]:
 
 def _table(rows: Sequence[Row], width: int) -> list[Text]:
     """Without the last columns where there is no room for them: a number that is folded can't be read."""
-    rows = [list(map(visible, row)) for row in rows]
-    while width_of(rows) > width and len(rows[0]) > COLUMNS_MIN:
+    rows = [list(map(escape_unprintable, row)) for row in rows]
+    while table_width(rows) > width and len(rows[0]) > COLUMNS_MIN:
         rows = [row[:-1] for row in rows]
     titles, *lines = table_lines(rows, width)
     return [Text(titles, "bold"), *map(Text, lines)]

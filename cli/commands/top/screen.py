@@ -15,8 +15,8 @@ from rich.text import Text
 from kvstore.api.platforms import IS_POSIX
 from kvstore.cli.commands.top.render import page
 from kvstore.cli.commands.top.source import Source
-from kvstore.cli.common.errors import in_words
-from kvstore.cli.common.output import visible
+from kvstore.cli.common.errors import describe_error
+from kvstore.cli.common.output import escape_unprintable
 from kvstore.errors import KvstoreError
 
 if IS_POSIX:
@@ -45,7 +45,7 @@ async def _draw(source: Source, interval_s: float) -> None:
             try:
                 shown = page(await source.report(), console.width)
             except KvstoreError as error:
-                shown = Text(f"{visible(in_words(error))}\nTrying again.", "bold red")
+                shown = Text(f"{escape_unprintable(describe_error(error))}\nTrying again.", "bold red")
 
 
 @contextmanager

@@ -12,7 +12,7 @@ from kvstore.api.platforms import IS_POSIX
 from kvstore.cli.commands.verify.render import judge_aloud, show_judgement
 from kvstore.cli.common.errors import CommandFailed, ExitCode, not_on_windows
 from kvstore.cli.common.global_options import CliOptions
-from kvstore.cli.common.options import DURATION, NewPath, Read, nodes_options, option, output_option_saying
+from kvstore.cli.common.options import DURATION, NewPath, ParsedType, connection_options, option, output_option
 from kvstore.tools.verify.formats import FORMATS, INITIAL, guess_format, read_as
 from kvstore.tools.verify.history import HistoryError
 
@@ -66,7 +66,9 @@ def _workloads(text: str) -> tuple[str, ...]:
 )
 @option("--time-limit", type=DURATION, default="5m", help="Then the rest is undecided.")
 @option("--local", is_flag=True, help="Against a cluster of its own, hurt by faults meanwhile.")
-@option("--workload", type=Read("list", _workloads), metavar="LIST", default="all", help=f"{', '.join(WORKLOADS)}.")
+@option(
+    "--workload", type=ParsedType("list", _workloads), metavar="LIST", default="all", help=f"{', '.join(WORKLOADS)}."
+)
 @option("--time", "time_s", type=DURATION, help="How long. [default: 30s, 60s with --local]")
 @option(
     "--rate",
@@ -83,8 +85,8 @@ def _workloads(text: str) -> tuple[str, ...]:
 )
 @option("--nodes", type=click.Choice(["3", "5"]), default="3", help="Of --local.")
 @option("--faults", metavar="LIST", default="all", help=f"Of --local: {FAULTS}.")
-@nodes_options
-@output_option_saying("Words (table), or JSON; words when absent, in a pipe too.")
+@connection_options
+@output_option("Words (table), or JSON; words when absent, in a pipe too.")
 @click.pass_obj
 def verify_command(
     choices: CliOptions,
@@ -108,11 +110,11 @@ def verify_command(
     operations that show it, in words and as a timeline. Exit codes: 0 valid, 9 violated, 1 undecided, or the file is no
     history, or a fault was not seen to act.
     """
-    if (history is not None) + local + (choices.endpoints_from is ParameterSource.COMMANDLINE) > 1:
+    if (history is not None) + local + (choices.address_source is ParameterSource.COMMANDLINE) > 1:
         raise click.UsageError("give one of --history FILE, --endpoints LIST and --local")
     if history is not None:
         return _verify_history(history, form, timeline, time_limit, choices.output)
-    if not local and choices.endpoints_from is ParameterSource.DEFAULT:
+    if not local and choices.address_source is ParameterSource.DEFAULT:
         raise click.UsageError("say what to verify: --history FILE, --endpoints LIST or --local")
     if local and not IS_POSIX:
         raise not_on_windows("verify --local")

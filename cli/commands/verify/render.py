@@ -15,8 +15,8 @@ from pathlib import Path
 from typing import Any
 
 from kvstore.cli.common.errors import ExitCode
-from kvstore.cli.common.output import note, visible
-from kvstore.cli.common.progress import Progress
+from kvstore.cli.common.output import escape_unprintable, note
+from kvstore.cli.common.progress import ProgressDisplay
 from kvstore.tools.verify.checkers.registers import Budget
 from kvstore.tools.verify.explain.timeline import timeline as page_of
 from kvstore.tools.verify.history import History, events_of
@@ -40,7 +40,7 @@ def judge_aloud(history: History, *, initial: Any = None, time_limit_s: float = 
     """The verdict, with progress on stderr where it takes long. Past the time limit what is left is undecided."""
     began = time.monotonic()
     budget = Budget(is_over=lambda: time.monotonic() - began > time_limit_s)
-    with Progress(quiet_s=QUICK_S) as progress:
+    with ProgressDisplay(quiet_s=QUICK_S) as progress:
 
         def tell(done: int, of: int) -> None:
             progress.show(f"verify: {done:,} of {of:,} keys", done, of)
@@ -67,7 +67,7 @@ def show_judgement(
     else:
         print(judgement.verdict)
         for line in _words(judgement):
-            print(visible(line))
+            print(escape_unprintable(line))
     if drawn is not None:
         note(f"timeline: {drawn}")
     return EXIT_CODES[judgement.verdict]
@@ -125,7 +125,7 @@ def _explained(finding: Finding) -> Iterator[str]:
 
     yield f"{finding.check}, {finding.key!r}: {finding.what}"
     if finding.operations:
-        cells = [COLUMNS, *(list(map(visible, row)) for row in rows_of(finding))]
+        cells = [COLUMNS, *(list(map(escape_unprintable, row)) for row in rows_of(finding))]
         yield ""
         yield from (f"  {line}" for line in table_lines(cells, shutil.get_terminal_size().columns - 2))
         if not finding.is_minimal and finding.check == "linearizability":

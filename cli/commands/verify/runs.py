@@ -21,10 +21,10 @@ from kvstore.backends.cluster.requests import transaction_of
 from kvstore.backends.store import CallOptions
 from kvstore.cli.commands.status import ask_each, nobody_among
 from kvstore.cli.commands.verify.render import judge_aloud, show_judgement
-from kvstore.cli.common.engines import troubles_of
+from kvstore.cli.common.engines import probe_members
 from kvstore.cli.common.errors import CommandFailed, ExitCode
 from kvstore.cli.common.output import note, print_table
-from kvstore.cli.common.progress import Progress
+from kvstore.cli.common.progress import ProgressDisplay
 from kvstore.cli.common.signals import run
 from kvstore.client.stores import store_at
 from kvstore.errors import BadRequest, KvstoreError, NoNodeReachable, NotAllowed
@@ -74,7 +74,7 @@ def verify_running(
         **more,
     )
     try:
-        with Progress(every_s=5.0) as progress:
+        with ProgressDisplay(every_s=5.0) as progress:
             result = run(_on_our_own(plan, progress) if endpoints is None else _against(plan, endpoints, progress))
     except KeyboardInterrupt:
         if not plan.keep:
@@ -108,7 +108,7 @@ async def _against(plan: Plan, endpoints: Sequence[str], watcher: Watcher) -> Re
 
 async def _survey_store(plan: Plan, members: Sequence[str]) -> Survey:
     """Of an engine or a file. Raises KvstoreError where no member serves."""
-    troubles = await troubles_of(members, plan.credentials)
+    troubles = await probe_members(members, plan.credentials)
     silent = [f"{without_user(member)} does not answer: {error}" for member, error in troubles.items()]
     if not (serving := [member for member in members if member not in troubles]):
         refusals = (error for error in troubles.values() if isinstance(error, NotAllowed | BadRequest))

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.cli.common.errors import ExitCode
-from kvstore.cli.common.progress import Progress
+from kvstore.cli.common.progress import ProgressDisplay
 from kvstore.tools.verify.formats import read_as
 from kvstore.tools.verify.judge import judge
 from kvstore.tools.verify.runs import Plan, run_on_nodes
@@ -79,7 +79,7 @@ def test_a_lie_is_noticed(node: ClusterHarness, tmp_path: Path, flaw: str, workl
     ],
 )
 def test_a_mistake_is_named(node: ClusterHarness, tmp_path: Path, flaw: str, workload: str, says: str) -> None:
-    with WrongNode(node.url("n1"), flaw) as wrong, pytest.MonkeyPatch.context() as patch, Progress() as progress:
+    with WrongNode(node.url("n1"), flaw) as wrong, pytest.MonkeyPatch.context() as patch, ProgressDisplay() as progress:
         patch.setattr(watches, "TOLD_WITHIN_S", 0.5)
         for time_s in (0.5, 1, 2, 8, 30):
             plan = Plan(tmp_path, time_s, workloads=[workload], rate=1000, seed=int(time_s))

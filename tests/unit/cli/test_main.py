@@ -14,7 +14,7 @@ from click.testing import CliRunner
 from kvstore.backends.cluster.responses import error_of_fields
 from kvstore.cli import main as program
 from kvstore.cli.commands.dev import BASE_PORT_MAX, NODES_MAX
-from kvstore.cli.common.errors import CommandFailed, ExitCode, advice_on, exit_code_of
+from kvstore.cli.common.errors import CommandFailed, ExitCode, advice_for, exit_code_of
 from kvstore.cli.common.options import DURATION, option
 from kvstore.cli.main import COMMANDS
 from kvstore.errors import NoNodeReachable, OutcomeUnknown
@@ -165,12 +165,12 @@ def test_an_unknown_path_is_not_reported_as_a_missing_key() -> None:
     problem = {"code": "not-found", "detail": "Nothing is served under this path; see /openapi.json."}
     error = error_of_fields(404, problem, {}, True)
     assert exit_code_of(error) == ExitCode.USAGE
-    assert "upgrade all nodes" in advice_on(error)
+    assert "upgrade all nodes" in advice_for(error)
 
 
 def test_advice_to_start_nodes_depends_on_the_cause_and_not_on_the_message() -> None:
-    assert "kvstore dev" in advice_on(NoNodeReachable("http://TLS-certificate-host: Connection refused"))
-    assert advice_on(NoNodeReachable("rejected", connection_problem="certificate")) == ""
+    assert "kvstore dev" in advice_for(NoNodeReachable("http://TLS-certificate-host: Connection refused"))
+    assert advice_for(NoNodeReachable("rejected", connection_problem="certificate")) == ""
 
 
 @pytest.mark.parametrize(

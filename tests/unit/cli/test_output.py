@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from kvstore.cli.common.output import RowStream, show_fields, show_rows, visible
+from kvstore.cli.common.output import RowStream, escape_unprintable, show_fields, show_rows
 
 ROWS = [{"key": "a", "size": 1, "value": "\x1b[31mred\nline"}, {"key": "ü", "size": 0}]
 
@@ -47,8 +47,8 @@ def test_half_a_stream_is_no_document(capsys: pytest.CaptureFixture[str]) -> Non
 
 
 def test_visible() -> None:
-    assert visible("a ü🦆") == "a ü🦆"
-    assert visible("\x1b]0;title\x07\r\u202e") == r"\x1b]0;title\x07\r\u202e"
+    assert escape_unprintable("a ü🦆") == "a ü🦆"
+    assert escape_unprintable("\x1b]0;title\x07\r\u202e") == r"\x1b]0;title\x07\r\u202e"
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "cp1252", "ascii", "shift_jis"])
