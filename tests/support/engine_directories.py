@@ -9,8 +9,10 @@ from pathlib import Path
 
 from hypothesis import strategies as st
 
-from kvstore.storage import Engine, Record, ReplicaState, SqliteEngine
 from kvstore.storage.ballot import BALLOT_MAX
+from kvstore.storage.engine import Engine
+from kvstore.storage.record import Record, ReplicaState
+from kvstore.storage.sqlite.engine import SqliteEngine
 from tests.support.memory_engine import MemoryEngine, MemoryFolder
 
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.storage import Engine
+from kvstore.storage.engine import Engine
 from tests.support.engine_directories import Folders
 
 

@@ -8,15 +8,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvstore.storage import (
-    Batch,
-    Damaged,
-    Engine,
-    FolderLocked,
-    Record,
-    ReplicaState,
-    StorageError,
-)
+from kvstore.storage.engine import Batch, Damaged, Engine, FolderLocked, StorageError
+from kvstore.storage.record import Record, ReplicaState
 from tests.support.engine_directories import Folders, keys, records, run_in, states, value
 
 lenient = settings(max_examples=40)

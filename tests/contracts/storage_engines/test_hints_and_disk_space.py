@@ -6,7 +6,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvstore.storage import Batch, DiskFull, Engine, Hint, Record, ReplicaState, SqliteEngine
+from kvstore.storage.engine import Batch, DiskFull, Engine
+from kvstore.storage.record import Hint, Record, ReplicaState
+from kvstore.storage.sqlite.engine import SqliteEngine
 from tests.support.engine_directories import Folders, keys, records, run_in, value
 from tests.support.memory_engine import MemoryEngine
 

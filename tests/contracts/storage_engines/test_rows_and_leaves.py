@@ -6,9 +6,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvstore.storage import Batch, Engine, Record, ReplicaState, Row, RowPage, StorageError, bounds_of, hash_of
 from kvstore.storage.ballot import NONE
+from kvstore.storage.engine import Batch, Engine, Row, RowPage, StorageError
 from kvstore.storage.fences import digest_of
+from kvstore.storage.keyspace import bounds_of, hash_of
+from kvstore.storage.record import Record, ReplicaState
 from tests.support.engine_directories import Folders, keys, run_in, states, value
 
 SPACE = 1 << 32

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from kvstore.storage import Batch, Damaged, Engine, Hint, Record, ReplicaState
+from kvstore.storage.engine import Batch, Damaged, Engine
+from kvstore.storage.record import Hint, Record, ReplicaState
 from tests.support.engine_directories import Folders, value
 
 

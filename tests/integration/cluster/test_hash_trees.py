@@ -11,9 +11,10 @@ from hypothesis import strategies as st
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.replica import hash_trees
 from kvstore.cluster.replica.hash_trees import LEAVES, HashTrees, pack, unpack
-from kvstore.storage import Batch, Record, ReplicaState, hash_of
 from kvstore.storage.ballot import NONE
-from kvstore.storage.keyspace import HASH_BITS
+from kvstore.storage.engine import Batch
+from kvstore.storage.keyspace import HASH_BITS, hash_of
+from kvstore.storage.record import Record, ReplicaState
 from tests.integration.storage.children import change
 from tests.support.in_process_cluster import Cluster, form_cluster
 from tests.support.memory_engine import MemoryEngine

@@ -11,18 +11,11 @@ import sys
 from pathlib import Path
 
 from kvstore.cluster.replica.hash_trees import HashTrees, digest
-from kvstore.storage import (
-    Batch,
-    CommitFailed,
-    DiskFull,
-    Hint,
-    Record,
-    ReplicaState,
-    SqliteEngine,
-    StorageError,
-)
 from kvstore.storage.ballot import NONE
+from kvstore.storage.engine import Batch, CommitFailed, DiskFull, StorageError
 from kvstore.storage.keyspace import hash_of
+from kvstore.storage.record import Hint, Record, ReplicaState
+from kvstore.storage.sqlite.engine import SqliteEngine
 from kvstore.storage.sqlite.journals import leaf_sums
 
 KEYS_PER_BATCH = 5

@@ -13,8 +13,10 @@ from pathlib import Path
 import pytest
 
 from kvstore.cluster.replica.hash_trees import HashTrees, digest
-from kvstore.storage import CommitFailed, FolderLocked, ReplicaState, SqliteEngine
+from kvstore.storage.engine import CommitFailed, FolderLocked
 from kvstore.storage.keyspace import hash_of
+from kvstore.storage.record import ReplicaState
+from kvstore.storage.sqlite.engine import SqliteEngine
 from tests.integration.storage.children import KEYS_PER_BATCH, PARTITIONS, batch_number, hints_of
 from tests.support.repository import ROOT
 

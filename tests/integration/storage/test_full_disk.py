@@ -11,8 +11,10 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.storage import Batch, Record, ReplicaState, SqliteEngine
+from kvstore.storage.engine import Batch
+from kvstore.storage.record import Record, ReplicaState
 from kvstore.storage.sqlite import schema
+from kvstore.storage.sqlite.engine import SqliteEngine
 from tests.integration.storage.test_durability import ROOT
 
 MOUNT = 'mount -t tmpfs -o size=$1 none "$2" || exit 77; '

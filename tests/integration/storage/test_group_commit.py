@@ -7,17 +7,10 @@ from collections.abc import AsyncIterator, Callable
 
 import pytest
 
-from kvstore.storage import (
-    Batch,
-    CommitFailed,
-    DiskFull,
-    GroupCommit,
-    Hint,
-    Record,
-    ReplicaState,
-    StorageError,
-    group_commit,
-)
+from kvstore.storage import group_commit
+from kvstore.storage.engine import Batch, CommitFailed, DiskFull, StorageError
+from kvstore.storage.group_commit import GroupCommit
+from kvstore.storage.record import Hint, Record, ReplicaState
 from tests.support.memory_engine import MemoryEngine
 
 

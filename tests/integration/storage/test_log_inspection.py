@@ -19,8 +19,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvstore.storage import CUT_SHORT_FACT, Batch, FolderUnusable, SqliteEngine
+from kvstore.storage.engine import CUT_SHORT_FACT, Batch, FolderUnusable
 from kvstore.storage.sqlite.data_directory import CUT_LOG_NAME
+from kvstore.storage.sqlite.engine import SqliteEngine
 from kvstore.storage.sqlite.log_inspection import damage_of_log
 from tests.integration.storage.children import batch_number
 from tests.support.repository import ROOT

@@ -10,16 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.storage import (
-    Batch,
-    CommitFailed,
-    CommitMetDamage,
-    FolderDamaged,
-    PagesDamaged,
-    Record,
-    SqliteEngine,
-    StorageError,
-)
+from kvstore.storage.engine import Batch, CommitFailed, CommitMetDamage, FolderDamaged, PagesDamaged, StorageError
+from kvstore.storage.record import Record
+from kvstore.storage.sqlite.engine import SqliteEngine
 from tests.integration.storage.test_scrub import (
     INDEX_LEAF,
     KEY,

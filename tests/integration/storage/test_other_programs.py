@@ -10,9 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.storage import Batch, Record, ReplicaState, SqliteEngine, WriteLocked
-from kvstore.storage.engine import ScanPage
+from kvstore.storage.engine import Batch, ScanPage, WriteLocked
+from kvstore.storage.record import Record, ReplicaState
 from kvstore.storage.sqlite import schema
+from kvstore.storage.sqlite.engine import SqliteEngine
 
 LOG_BYTES_MAX = 200_000
 WAITED_FOR_A_READER_S = 60

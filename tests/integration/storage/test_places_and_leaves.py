@@ -8,8 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.storage import Batch, DiskFull, FolderUnusable, Record, ReplicaState, Row, SqliteEngine, hash_of
+from kvstore.storage.engine import Batch, DiskFull, FolderUnusable, Row
+from kvstore.storage.keyspace import hash_of
+from kvstore.storage.record import Record, ReplicaState
 from kvstore.storage.sqlite import schema
+from kvstore.storage.sqlite.engine import SqliteEngine
 from kvstore.storage.sqlite.journals import leaf_sums
 
 SPACE = 1 << 32

@@ -13,9 +13,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvstore.storage import Batch, CantMend, Damaged, Hint, Record, ReplicaState, Rot, SqliteEngine
-from kvstore.storage.engine import Engine, StorageError
+from kvstore.storage.engine import Batch, CantMend, Damaged, Engine, Rot, StorageError
 from kvstore.storage.keyspace import hash_of
+from kvstore.storage.record import Hint, Record, ReplicaState
+from kvstore.storage.sqlite.engine import SqliteEngine
 
 PAGE = 4096
 TABLE_LEAF = 0x0D

@@ -16,13 +16,15 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.storage import DiskFull, Record, SqliteEngine
+from kvstore.storage.engine import DiskFull
+from kvstore.storage.record import Record
 from kvstore.storage.shared_file import schema
 from kvstore.storage.shared_file.errors import EntryDamaged, FileBusy, FileUnusable
 from kvstore.storage.shared_file.file import SharedFile
 from kvstore.storage.shared_file.filesystem_check import network_in
 from kvstore.storage.shared_file.rows import Cell
 from kvstore.storage.shared_file.transaction import Writing
+from kvstore.storage.sqlite.engine import SqliteEngine
 from tests.support.repository import ROOT
 
 NOW_MS = 1_800_000_000_000
@@ -395,7 +397,7 @@ def test_a_fork_waits_for_the_transaction_of_another_thread(file: SharedFile, pa
 Writer = subprocess.Popen[str]
 WRITER = """
 import os, sys
-from kvstore.storage import Record
+from kvstore.storage.record import Record
 from kvstore.storage.shared_file.errors import FileBusy
 from kvstore.storage.shared_file.file import SharedFile
 

@@ -11,8 +11,10 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.storage import Batch, Damaged, FolderUnusable, Record, ReplicaState, SqliteEngine, StorageError
+from kvstore.storage.engine import Batch, Damaged, FolderUnusable, StorageError
+from kvstore.storage.record import Record, ReplicaState
 from kvstore.storage.sqlite import schema
+from kvstore.storage.sqlite.engine import SqliteEngine
 from kvstore.storage.sqlite.writer import apply_settings
 
 

@@ -14,12 +14,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvstore.storage import SqliteEngine
 from kvstore.storage.engine import Batch, CommitFailed, DiskFull, FolderDamaged, FolderUnusable
 from kvstore.storage.keyspace import hash_of
 from kvstore.storage.record import Record, ReplicaState
 from kvstore.storage.sqlite import schema
-from kvstore.storage.sqlite.engine import PACE_MAX, PACE_MIN
+from kvstore.storage.sqlite.engine import PACE_MAX, PACE_MIN, SqliteEngine
 from kvstore.storage.sqlite.integrity import blob_checksum
 from kvstore.storage.sqlite.journals import leaf_sums, state_journal
 from kvstore.storage.sqlite.journals.journal_slots import (

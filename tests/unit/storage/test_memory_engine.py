@@ -6,7 +6,8 @@ import asyncio
 
 import pytest
 
-from kvstore.storage import Batch, CommitFailed, Record, ReplicaState, StorageError
+from kvstore.storage.engine import Batch, CommitFailed, StorageError
+from kvstore.storage.record import Record, ReplicaState
 from tests.support.memory_engine import MemoryEngine, MemoryFolder
 
 
