@@ -102,7 +102,7 @@ from kvstore.cluster.tracing.tracer import Tracer
 from kvstore.cluster.transactions.service import Transactions
 from kvstore.cluster.watching.peer_requests import Asking
 from kvstore.cluster.watching.service import Watches
-from kvstore.storage.engine import Engine
+from kvstore.storage.engine import StorageEngine
 from kvstore.storage.group_commit import GroupCommit
 from kvstore.storage.record import Record
 
@@ -128,7 +128,7 @@ class ClusterNode:
         *,
         node_id: int,
         topology: Callable[[], Topology],
-        engine: Engine,
+        engine: StorageEngine,
         commits: GroupCommit,
         transport: Transport,
         clock: Clock,
@@ -161,12 +161,12 @@ class ClusterNode:
         self._clock = clock
         self._tasks = tasks
         self._enter = switch_topology
-        ceiling_ms = int(engine.facts.get(CLOCK_CEILING, b"0"))
+        ceiling_ms = int(engine.metadata.get(CLOCK_CEILING, b"0"))
         self.ballots = BallotClock(clock, node_id, ceiling_ms, self._reserve)
         self.health = NodeHealth()
         self.peer_health = PeerHealth(transport.is_alive, node_id, self.health)
         self.trees = HashTrees(topology().partitions, engine.leaves)
-        self.watermarks = PartitionWatermarks(self.trees.partition_of, engine.facts)
+        self.watermarks = PartitionWatermarks(self.trees.partition_of, engine.metadata)
         self.replica = Replica(
             engine,
             commits,
@@ -197,7 +197,7 @@ class ClusterNode:
             known_state=self.replica.peek_or_new,
         )
         self.forward_handler = ForwardHandler(self.primary, self.health, topology, node_id, clock)
-        self.displaced_writes = DisplacedWrites(self.context, topology, commits.forget)
+        self.displaced_writes = DisplacedWrites(self.context, topology, commits.drop_displaced)
         self.hints = HintedHandoff(
             self.context,
             engine,
@@ -307,10 +307,10 @@ class ClusterNode:
 
     async def load(self) -> None:
         """Brings into memory what is on disk; to be awaited before anything is asked of this node. Commits must run."""
-        if self._engine.leaves_are_lost:
+        if self._engine.leaves_are_corrupt:
             log.warning("the hash trees on disk are damaged; they are built anew from all rows")
             await self._commits.wait(self._commits.set_all_leaves(await self.trees.rebuild(self._engine)))
-        for (key, _), record in (await self._engine.kept_aside()).items():
+        for (key, _), record in (await self._engine.displaced_writes()).items():
             self.displaced_writes.add(key, record)
         await self.hints.load()
 
@@ -337,7 +337,7 @@ class ClusterNode:
             return
         is_stranger = not (before.is_changed or recollection.peers.node_ids or self.topology_register.state.record)
         for fact in facts_of(topology, self.node_id).items():
-            self._commits.set_fact(*fact)
+            self._commits.set_metadata(*fact)
         self._enter(topology)
         self.context.epoch = topology.epoch
         self.primary.unprepared.topology_changed()
@@ -538,8 +538,8 @@ class ClusterNode:
         self.displaced_writes.add(key, record)
 
     def _reserve(self, ceiling_ms: int, done: Callable[[], None]) -> None:
-        ticket = self._commits.set_fact(CLOCK_CEILING, str(ceiling_ms).encode())
-        self._commits.when(ticket, done)
+        ticket = self._commits.set_metadata(CLOCK_CEILING, str(ceiling_ms).encode())
+        self._commits.on_durable(ticket, done)
 
     async def drain(self, timeout_s: float) -> None:
         """Tells the others to hand over nothing more, for whose write is here when the connection ends does not know
@@ -559,7 +559,7 @@ class ClusterNode:
         await self._heartbeats.be_heard(deadline_s)
         await until(is_through, deadline_s - self._clock.monotonic_s(), DRAIN_STEP_S)
         await self._heartbeats.be_heard(deadline_s)  # the last replies must not be lost with their connections
-        self._commits.set_fact(CLOCK_CEILING, str(self.ballots.seal()).encode())
+        self._commits.set_metadata(CLOCK_CEILING, str(self.ballots.seal()).encode())
 
     def is_majority_visible(self) -> bool:
         """Whether any replica set has a majority that seems alive from here."""

@@ -19,22 +19,22 @@ from kvstore.storage.record import Hint, Record, ReplicaState
 
 
 @dataclass(slots=True)
-class Batch:
+class StorageBatch:
     """What one transaction writes: all of it or nothing."""
 
     states: dict[bytes, ReplicaState] = field(default_factory=dict)
     """The new state per key; replaces whatever was there."""
-    keep: dict[tuple[bytes, int], Record] = field(default_factory=dict)
+    displaced: dict[tuple[bytes, int], Record] = field(default_factory=dict)
     """Records to keep aside until they are merged back, by (key, origin)."""
-    forget: set[tuple[bytes, int]] = field(default_factory=set)
+    drop_displaced: set[tuple[bytes, int]] = field(default_factory=set)
     """Kept-aside records that are settled and may go, by (key, origin). Never one that is in `keep` too."""
-    facts: dict[str, bytes] = field(default_factory=dict)
+    metadata: dict[str, bytes] = field(default_factory=dict)
     """Named facts about this node: its cluster, its topology, its clock ceiling."""
     drop: set[bytes] = field(default_factory=set)
     """Keys whose rows go, promise and all. Never one that is in `states` too."""
     leaves: dict[int, int] = field(default_factory=dict)
     """The new sum of each leaf of the hash trees that changed, by the leaf's number (cluster/replica/hash_trees.py)."""
-    leaves_are_all: bool = False
+    replaces_all_leaves: bool = False
     """Whether `leaves` are all there are: a leaf that is not among them is empty from then on."""
     hints: dict[int, Hint] = field(default_factory=dict)
     """Hints to keep, by their number; replaces one of the same number. Numbers grow in order of arrival."""
@@ -42,15 +42,15 @@ class Batch:
     """Hints that may go. Never one that is in `hints` too."""
 
 
-CUT_SHORT_FACT = "log_cut_short"
+LOG_TRUNCATED_METADATA = "log_cut_short"
 """The fact that says why commits are lost, UTF-8. Whoever has recovered them writes it empty."""
 
-MOVED_FACT = "members_changed"
+MEMBERS_CHANGED_METADATA = "members_changed"
 """The fact that says that the cluster's members have changed. From the commit that writes it on, programs that take
 them for fixed refuse the folder."""
 
 
-class Damaged(msgspec.Struct, frozen=True):
+class CorruptState(msgspec.Struct, frozen=True):
     """Stands where a state should be whose checksum does not match. It is never to be taken for an absence."""
 
     reason: str
@@ -66,13 +66,13 @@ class ScanEntry(msgspec.Struct, frozen=True, array_like=True, gc=False):
     tombstone: bool
 
     @classmethod
-    def of(cls, key: bytes, record: Record, values: bool) -> ScanEntry:
+    def from_record(cls, key: bytes, record: Record, values: bool) -> ScanEntry:
         """The key with this record, which has its value."""
-        shown = record if values else record.without_value()
-        return cls(key, shown, len(record.value or b""), record.value is None)
+        listed = record if values else record.without_value()
+        return cls(key, listed, len(record.value or b""), record.value is None)
 
 
-class Row(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class RowSummary(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """What a row says of itself without its value."""
 
     key: bytes
@@ -93,7 +93,7 @@ class Row(msgspec.Struct, frozen=True, array_like=True, gc=False):
 class RowPage:
     """Rows of a range of the key space, in order of (place, key)."""
 
-    rows: list[Row]
+    rows: list[RowSummary]
     complete: bool
     """False when the range has more behind the last of them."""
 
@@ -105,11 +105,11 @@ class HintPage:
     hints: dict[int, Hint]
     complete: bool
     """False when there are more behind the last of them; then there is at least one."""
-    damaged: dict[int, str] = field(default_factory=dict)
+    corrupt: dict[int, str] = field(default_factory=dict)
     """Those among them whose checksum does not match, by number, and why: they can't be delivered, only dropped."""
 
 
-class Rot(msgspec.Struct, frozen=True):
+class CorruptRow(msgspec.Struct, frozen=True):
     """A row that a scrub found damaged."""
 
     row: int
@@ -129,7 +129,7 @@ class ScrubPage:
 
     checked: int
     """Rows looked at."""
-    rotten: list[Rot]
+    corrupt: list[CorruptRow]
     last: int | None
     """Where the next step goes on from; None when all rows have been looked at."""
 
@@ -146,44 +146,44 @@ class StorageError(Exception):
     """The root of what can go wrong below the acceptor.
 
     StorageError
-    ├── FolderLocked       another process uses the folder: nothing was touched
-    ├── FolderUnusable     not ours, of a newer schema, or its settings did not take: nothing was touched
-    │   └── FolderDamaged  the database as a whole can't be trusted, or read: only a new one mends that
-    ├── NotNow             a transaction was undone, and may be tried again
-    │   ├── DiskFull       there is no room for it
+    ├── DataDirectoryLocked       another process uses the folder: nothing was touched
+    ├── DataDirectoryUnusable     not ours, of a newer schema, or its settings did not take: nothing was touched
+    │   └── DataDirectoryCorrupt  the database as a whole can't be trusted, or read: only a new one mends that
+    ├── RetryableWriteError             a transaction was undone, and may be tried again
+    │   ├── OutOfDiskSpace       there is no room for it
     │   └── WriteLocked    another program holds the lock that it needs
-    ├── CantMend           damaged rows can't be removed: nothing was changed
-    ├── PagesDamaged       what was asked for is on pages that can't be made sense of; other reads may go well
+    ├── RepairFailed           damaged rows can't be removed: nothing was changed
+    ├── CorruptPages       what was asked for is on pages that can't be made sense of; other reads may go well
     └── CommitFailed       a write may or may not be on disk: the process must end and read its disk anew
-        └── CommitMetDamage  and would fail again after that: the database is damaged, and needs a new one
+        └── CommitHitCorruption  and would fail again after that: the database is damaged, and needs a new one
     """
 
 
-class FolderLocked(StorageError):
+class DataDirectoryLocked(StorageError):
     """Another process uses this data folder. Nothing was touched."""
 
 
-class FolderUnusable(StorageError):
+class DataDirectoryUnusable(StorageError):
     """This data folder can't be used as it is. Nothing was touched."""
 
 
-class FolderDamaged(FolderUnusable):
+class DataDirectoryCorrupt(DataDirectoryUnusable):
     """The database in this folder has changed on disk so that no single record can be blamed. Nothing was touched."""
 
 
-class NotNow(StorageError):
+class RetryableWriteError(StorageError):
     """A transaction can't be written now. Nothing of it is on disk; the same batch may be written later."""
 
 
-class DiskFull(NotNow):
+class OutOfDiskSpace(RetryableWriteError):
     """There was no room for it."""
 
 
-class WriteLocked(NotNow):
+class WriteLocked(RetryableWriteError):
     """Another program is writing to the database, or says that it will."""
 
 
-class CantMend(StorageError):
+class RepairFailed(StorageError):
     """Damaged rows can't be removed. Nothing was changed."""
 
 
@@ -191,15 +191,15 @@ class CommitFailed(StorageError):
     """A commit or fsync failed: what it carried may or may not be on disk, so nothing in memory can be trusted."""
 
 
-class PagesDamaged(StorageError):
+class CorruptPages(StorageError):
     """Pages of the database are malformed, so that nobody can tell what was on them."""
 
 
-class CommitMetDamage(CommitFailed):
+class CommitHitCorruption(CommitFailed):
     """A commit failed over malformed pages, and would again."""
 
 
-class Engine(Protocol):
+class StorageEngine(Protocol):
     """The durable memory of one node. One engine per data folder, one writer at a time."""
 
     @property
@@ -211,24 +211,26 @@ class Engine(Protocol):
         """How many transactions this folder has committed, over all restarts. Grows by one with each."""
 
     @property
-    def facts(self) -> Mapping[str, bytes]:
+    def metadata(self) -> Mapping[str, bytes]:
         """The committed facts."""
 
     async def open(self) -> None:
         """Takes the folder, checks it and reads incarnation, sequence and facts.
 
-        Raises FolderLocked, FolderUnusable or FolderDamaged; that also for a folder that was condemned.
+        Raises DataDirectoryLocked, DataDirectoryUnusable or DataDirectoryCorrupt; that also for a folder that
+        was condemned.
         """
 
-    async def write(self, batch: Batch) -> None:
+    async def write(self, batch: StorageBatch) -> None:
         """Commits the batch as one transaction: durable on disk before it returns.
 
         Never called twice at once; the caller must not change the batch afterwards. Cancelling the awaiting
-        task does not undo it: the transaction is finished. Raises NotNow, after which the same batch may be
+        task does not undo it: the transaction is finished. Raises RetryableWriteError, after which the same
+        batch may be
         written again; or CommitFailed, after which the engine refuses everything.
         """
 
-    async def load(self, keys: Sequence[bytes]) -> dict[bytes, ReplicaState | Damaged]:
+    async def load(self, keys: Sequence[bytes]) -> dict[bytes, ReplicaState | CorruptState]:
         """The committed state of each key; ReplicaState() for one never heard of.
 
         Each row's checksum has been verified; one that does not match is Damaged.
@@ -250,14 +252,14 @@ class Engine(Protocol):
         naming the key when a row's checksum does not match: a listing never shows, nor skips, a bad row.
         """
 
-    async def kept_aside(self) -> dict[tuple[bytes, int], Record]:
+    async def displaced_writes(self) -> dict[tuple[bytes, int], Record]:
         """All records kept aside, by (key, origin)."""
 
     @property
-    def was_cut_short(self) -> str | None:
+    def log_truncation_reason(self) -> str | None:
         """Why this folder is known to have lost commits it once had; None if it is not.
 
-        Found when it is opened, and kept over restarts as the fact CUT_SHORT_FACT until that is written empty.
+        Found when it is opened, and kept over restarts as the fact LOG_TRUNCATED_METADATA until that is written empty.
         """
 
     @property
@@ -267,7 +269,7 @@ class Engine(Protocol):
         """
 
     @property
-    def leaves_are_lost(self) -> bool:
+    def leaves_are_corrupt(self) -> bool:
         """Whether the sums of the leaves on disk are damaged: then `leaves` is empty, and stays so over restarts.
 
         They come back with a batch whose leaves are all there are, summed up from `rows`; until then, the leaves of
@@ -279,7 +281,7 @@ class Engine(Protocol):
         order, behind `after`; none when there are no more. Whose promises alone are held, too.
         """
 
-    async def rows(self, first: int, behind: int, after: tuple[int, bytes] | None, limit: int) -> RowPage:
+    async def rows(self, start: int, end: int, after: tuple[int, bytes] | None, limit: int) -> RowPage:
         """Committed rows, promises alone too, whose key's place (keyspace.hash_of) is from `first` up to `behind`.
 
         At most `limit` of them, those behind the (place, key) of `after`; at least one unless that is all. A damaged
@@ -287,7 +289,7 @@ class Engine(Protocol):
         others.
         """
 
-    async def weigh(self, first: int, behind: int) -> tuple[int, int]:
+    async def estimate_size(self, start: int, end: int) -> tuple[int, int]:
         """How many values that range of the key space holds, and their bytes with those of their keys; where they are
         many, an estimate from the first of them.
         """
@@ -300,7 +302,7 @@ class Engine(Protocol):
         Not verified: it says which keys are worth reading. Raises StorageError.
         """
 
-    async def purgeable(self, first: int, behind: int, ballot_max: int, expired_before_ms: int) -> list[bytes]:
+    async def purgeable(self, start: int, end: int, ballot_max: int, expired_before_ms: int) -> list[bytes]:
         """The keys in that range of the key space whose rows say nothing any more once all up to `ballot_max` is past.
 
         Tombstones, values that expired before that Unix time in milliseconds, and promises alone; each with neither
@@ -317,27 +319,30 @@ class Engine(Protocol):
         damage hides how the rows go on, some may be reported twice.
         """
 
-    async def mend(self, rows: Sequence[int]) -> None:
+    async def repair_rows(self, rows: Sequence[int]) -> None:
         """Removes those of these rows that are still damaged, and makes the indexes anew. Their keys load as never
         heard of; but a row that is sound and that only an index had lost stays, and is found again.
 
         The caller has seen to it that they take part in nothing until they are recovered, and loads them anew. Numbers
         below 1 are passed over. Reads the whole table, and nothing is written meanwhile: better once for many rows.
-        Like `write`, never while one is under way. Raises CantMend or NotNow, which changed nothing; or CommitFailed.
+        Like `write`, never while one is under way. Raises RepairFailed or RetryableWriteError, which changed
+        nothing; or CommitFailed.
         """
 
-    async def pack(self, left: range | None, limit: int) -> range:
+    async def compact(self, remaining: range | None, limit: int) -> range:
         """Moves so many rows together, so that the gaps which dropped ones left between them can be reclaimed.
 
         Starts from None, and goes on from what it gives, until that is empty. Rows get new numbers, and nothing else
-        changes. Like `write`, never while one is under way. Raises NotNow or PagesDamaged, which changed nothing; or
+        changes. Like `write`, never while one is under way. Raises RetryableWriteError or CorruptPages, which
+        changed nothing; or
         CommitFailed.
         """
 
     async def reclaim(self, bytes_max: int) -> int:
         """Gives up to about so many bytes that deleted rows left behind back to the file system; how many it gave.
 
-        A log that has grown is emptied, too. Like `write`, never while one is under way. Raises NotNow, which
+        A log that has grown is emptied, too. Like `write`, never while one is under way. Raises
+        RetryableWriteError, which
         changed nothing, for moving pages takes room for a moment; or CommitFailed.
         """
 
@@ -347,8 +352,8 @@ class Engine(Protocol):
     def log_bytes(self) -> int:
         """What the write-ahead log holds. It grows for as long as another program reads in one transaction."""
 
-    def condemn(self, reason: str) -> None:
-        """Notes in the folder that its database is damaged: whoever opens it next is raised FolderDamaged.
+    def mark_corrupt(self, reason: str) -> None:
+        """Notes in the folder that its database is damaged: whoever opens it next is raised DataDirectoryCorrupt.
 
         Short, and of use whatever state the engine is in. Raises OSError.
         """

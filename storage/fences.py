@@ -18,14 +18,14 @@ _pack = msgspec.msgpack.Encoder().encode
 _unpack = msgspec.msgpack.Decoder(Fences).decode
 
 
-def joined(some: Fences | None, others: Fences | None) -> Fences | None:
+def merge_fences(current: Fences | None, incoming: Fences | None) -> Fences | None:
     """Of each lock the higher number; `some` itself (`is`) where the others add nothing to it."""
-    if not others:
-        return some
-    if not some:
-        return others
-    news = {lock: number for lock, number in others.items() if number > some.get(lock, -1)}
-    return some | news if news else some
+    if not incoming:
+        return current
+    if not current:
+        return incoming
+    higher = {lock: number for lock, number in incoming.items() if number > current.get(lock, -1)}
+    return current | higher if higher else current
 
 
 def pack(fences: Mapping[str, int]) -> bytes:
@@ -38,12 +38,12 @@ def unpack(packed: bytes) -> Fences:
     return _unpack(packed)
 
 
-def digest_of(fences: Mapping[str, int] | None) -> int:
+def fences_digest(fences: Mapping[str, int] | None) -> int:
     """64 bits that stand for these fences, the same on every node; 0 for none."""
-    return digest_of_packed(pack(fences)) if fences else 0
+    return packed_fences_digest(pack(fences)) if fences else 0
 
 
-def digest_of_packed(packed: bytes | None) -> int:
+def packed_fences_digest(packed: bytes | None) -> int:
     """The same of fences as they are packed."""
     if packed is None:
         return 0

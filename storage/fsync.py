@@ -8,7 +8,7 @@ from contextlib import suppress
 from pathlib import Path
 
 
-def sync_folder(path: Path) -> None:
+def sync_directory(path: Path) -> None:
     """Makes the folder's entries durable: what was made, renamed or removed in it. Raises OSError."""
     if not hasattr(os, "O_DIRECTORY"):  # Windows cannot open or sync a directory
         return
@@ -24,13 +24,13 @@ def sync_folder(path: Path) -> None:
         os.close(descriptor)
 
 
-def sync_path(path: Path) -> None:
+def sync_parent_directories(path: Path) -> None:
     """Makes all names durable that lead to this file, whoever made the folders and may have died before that.
 
     Folders further up that can't be read or synced are others', and were there before.
     """
-    first, *above = path.absolute().parents
-    sync_folder(first)
-    for folder in above:
+    parent, *ancestors = path.absolute().parents
+    sync_directory(parent)
+    for directory in ancestors:
         with suppress(OSError):
-            sync_folder(folder)
+            sync_directory(directory)

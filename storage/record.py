@@ -15,10 +15,10 @@ import msgspec
 from msgspec.structs import replace
 
 from kvstore.storage.ballot import NONE, Ballot
-from kvstore.storage.fences import Fences, joined
-from kvstore.storage.request_log import RequestLog, inheriting
+from kvstore.storage.fences import Fences, merge_fences
+from kvstore.storage.request_log import RequestLog, inherit_requests
 
-Number = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
+NonNegativeInt64 = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
 """What fits a column of the database."""
 INTENT_TYPE = "\0intent"
 """The content type, which no application can give, of a key that a transaction holds: cluster/model/intents.py."""
@@ -49,9 +49,9 @@ class Record(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The bytes, or None for a tombstone."""
     content_type: str = ""
     """Media type as the writer gave it; empty for a tombstone."""
-    expires_at_ms: Number = 0
+    expires_at_ms: NonNegativeInt64 = 0
     """Unix milliseconds from which the value counts as a tombstone; 0 is never."""
-    fences: dict[str, Number] | None = None
+    fences: dict[str, NonNegativeInt64] | None = None
     """Highest fence seen, per lock name; None is no fence. They are the key's, not the write's: whatever it holds, they
     only grow, and outlive it."""
     lineage: Lineage | None = None
@@ -75,7 +75,7 @@ class Record(msgspec.Struct, frozen=True, array_like=True, gc=False):
             return replace(self, lineage=Lineage(self.version, NONE))
         return replace(self, lineage=Lineage(base.value_version if keeps_value else self.version, base.root_version))
 
-    def under(self, ballot: int, weak: bool) -> Record:
+    def with_ballot(self, ballot: int, weak: bool) -> Record:
         """The same write, proposed again under another ballot: origin and value stay."""
         return replace(self, ballot=ballot, weak=weak)
 
@@ -83,22 +83,22 @@ class Record(msgspec.Struct, frozen=True, array_like=True, gc=False):
         """The same ballots with no value: what a reader needs of a replica whose value it will not use."""
         return replace(self, value=None)
 
-    def deleted(self) -> Record:
+    def as_tombstone(self) -> Record:
         """The tombstone that an expired value becomes: of the same write, so its origin stays, and so do its fences."""
         return replace(self, value=None, content_type="", expires_at_ms=0)
 
-    def bearing(self, fences: Fences | None) -> Record:
+    def with_fences(self, fences: Fences | None) -> Record:
         """The same with these fences joined to its own; itself (`is`) where they add nothing."""
-        together = joined(self.fences, fences)
-        return self if together is self.fences else replace(self, fences=together)
+        merged = merge_fences(self.fences, fences)
+        return self if merged is self.fences else replace(self, fences=merged)
 
     def without_fences(self) -> Record:
         """Return the write alone, without the key's fences and request log; itself (`is`) if it has neither."""
         return self if self.fences is None and self.requests is None else replace(self, fences=None, requests=None)
 
-    def inheriting(self, earlier: Record) -> Record:
+    def with_inherited_requests(self, earlier: Record) -> Record:
         """Return this record with the requests of `earlier` that its log lacks; itself (`is`) if there are none."""
-        log = inheriting(self.requests, earlier.requests)
+        log = inherit_requests(self.requests, earlier.requests)
         return self if log is self.requests else replace(self, requests=log)
 
     def is_expired(self, now_ms: int) -> bool:
@@ -121,7 +121,7 @@ class ReplicaState(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """No ballot below this is accepted."""
     record: Record | None = None
     """The record accepted last; its ballot never exceeds `promised`."""
-    floor: Ballot = NONE
+    watermark: Ballot = NONE
     """For a key that is not held: whatever it held up to this ballot is deleted for good. Not on disk per key, but per
     partition; NONE where there is a record."""
 
@@ -133,7 +133,7 @@ class ReplicaState(msgspec.Struct, frozen=True, array_like=True, gc=False):
     @property
     def version(self) -> int:
         """The origin of the record; where there is none, the floor: nothing as old may come back."""
-        return self.record.version if self.record is not None else self.floor
+        return self.record.version if self.record is not None else self.watermark
 
 
 class Hint(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -143,5 +143,5 @@ class Hint(msgspec.Struct, frozen=True, array_like=True, gc=False):
     record: Record
     targets: tuple[int, ...]
     """The slots of the replicas that are still to have it."""
-    sole: bool
+    is_only_copy: bool
     """No home replica has acknowledged it: this may be its only copy, and it is never dropped unsent."""

@@ -49,7 +49,7 @@ _UNKNOWN = RequestLog(is_partial=True)
 _encode = msgspec.msgpack.Encoder().encode
 
 
-def inheriting(log: RequestLog | None, earlier: RequestLog | None) -> RequestLog | None:
+def inherit_requests(log: RequestLog | None, earlier: RequestLog | None) -> RequestLog | None:
     """Return the log of a record that replaces one with the `earlier` log; `log` itself if that adds nothing.
 
     A complete log already accounts for all earlier requests. A partial or missing one inherits them without their
@@ -73,6 +73,6 @@ def inheriting(log: RequestLog | None, earlier: RequestLog | None) -> RequestLog
     return replace(own, entries=missing + own.entries, forgotten_ms=forgotten_ms)
 
 
-def digest_of_log(log: RequestLog | None) -> int:
+def request_log_digest(log: RequestLog | None) -> int:
     """Return a number by which replicas compare their logs of one record; 0 if there is no log."""
     return 0 if log is None else crc32(_encode(log)) + 1

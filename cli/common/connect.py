@@ -83,13 +83,13 @@ def without_creating_file(options: CliOptions) -> Iterator[CliOptions]:
 
 def _would_be_made(file: str) -> bool:
     """False, too, where it can't be: the store says why."""
-    from kvstore.storage.shared_file.filesystem_check import network_of  # noqa: PLC0415
+    from kvstore.storage.shared_file.filesystem_check import network_file_system_of  # noqa: PLC0415
 
     path = os.path.realpath(file)
     try:
         os.stat(path)
     except FileNotFoundError:
-        return file != ":memory:" and os.access(os.path.dirname(path), os.W_OK) and network_of(path) is None
+        return file != ":memory:" and os.access(os.path.dirname(path), os.W_OK) and network_file_system_of(path) is None
     except OSError:
         pass
     return False

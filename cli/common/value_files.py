@@ -79,12 +79,12 @@ def read_file(path: str, json_bytes_max: int | None = None) -> bytes:
 
 def refuse_store(path: Path) -> None:
     """Raises UsageError for a file that is a store: who names it to `get` hardly means it to be written over."""
-    from kvstore.storage.shared_file.schema import is_ours  # noqa: PLC0415 - only who names a file pays for it
+    from kvstore.storage.shared_file.schema import is_shared_file  # noqa: PLC0415 - only who names a file pays for it
 
     with suppress(OSError):
         if path.is_file():
             with path.open("rb") as file:
-                if is_ours(file.read(100)):
+                if is_shared_file(file.read(100)):
                     raise click.UsageError(f"{str(path)!r} is a store, and the value would replace it; {_IF_A_STORE}")
 
 

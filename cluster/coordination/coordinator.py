@@ -318,7 +318,7 @@ class Coordinator:
         if (intent := intent_of(record)) is not None:
             record = intent.after if is_committed else intent.before
             self._have_settled(key)
-        return record.deleted() if record and is_expired(self._context, record) else record
+        return record.as_tombstone() if record and is_expired(self._context, record) else record
 
     def _have_settled(self, key: bytes) -> None:
         """An intent that was left would else hide its value from weak reads until a strong one comes."""

@@ -33,7 +33,7 @@ from kvstore.cluster.protocol.messages import Accept, Accepted, PeerResult, Refu
 from kvstore.cluster.protocol.weak_write import is_taken
 from kvstore.cluster.runtime.tasks import Tasks, safely, settle
 from kvstore.storage.ballot import NONE, unix_ms_of
-from kvstore.storage.engine import Engine, HintPage, StorageError
+from kvstore.storage.engine import HintPage, StorageEngine, StorageError
 from kvstore.storage.group_commit import GroupCommit
 from kvstore.storage.record import Hint, Record
 
@@ -68,7 +68,7 @@ class _Kept:
 
     def __init__(self, hint: Hint, partition: int) -> None:
         self.targets = hint.targets
-        self.is_sole = hint.sole
+        self.is_sole = hint.is_only_copy
         self.partition = partition
         self.version = hint.record.version
         self.size = stored_size(hint.key, hint.record)
@@ -81,7 +81,7 @@ class HintedHandoff:
     def __init__(
         self,
         context: ProtocolContext,
-        engine: Engine,
+        engine: StorageEngine,
         commits: GroupCommit,
         tasks: Tasks,
         *,
@@ -131,7 +131,7 @@ class HintedHandoff:
                 self._add(number, hint)
                 self._enqueue(number)
             self._drop_damaged(page)
-            self._last_number = max((self._last_number, *page.hints, *page.damaged))
+            self._last_number = max((self._last_number, *page.hints, *page.corrupt))
             is_complete = page.complete
 
     def add(self, key: bytes, record: Record, targets: tuple[int, ...], sole: bool, stored: Callable[[], None]) -> bool:
@@ -143,9 +143,9 @@ class HintedHandoff:
         hint = Hint(key, record, targets, sole)
         self._add(number, hint)
         safely(self.on_added, self._entries[number].partition, record.version)
-        ticket = self._commits.hint(number, hint)
-        self._commits.when(ticket, partial(self._enqueue, number))
-        self._commits.when(ticket, stored)
+        ticket = self._commits.put_hint(number, hint)
+        self._commits.on_durable(ticket, partial(self._enqueue, number))
+        self._commits.on_durable(ticket, stored)
         return True
 
     def has_capacity(self, key: bytes, record: Record) -> bool:
@@ -226,7 +226,7 @@ class HintedHandoff:
         self._commits.drop_hint(number)
 
     def _drop_damaged(self, page: HintPage) -> None:
-        for number, reason in page.damaged.items():
+        for number, reason in page.corrupt.items():
             log.error("a hint is damaged and can't be delivered; it is dropped", hint=number, reason=reason)
             if number in self._entries:
                 self._remove(number)
@@ -314,7 +314,7 @@ class HintedHandoff:
         # Not before it is on disk there: at no moment may neither of the two know of it.
         done = partial(self._done, number, node_id, hint)
         if kept.is_kept_aside:
-            self._commits.when(self._commits.ticket, done)
+            self._commits.on_durable(self._commits.ticket, done)
         else:
             kept.is_kept_aside = True
             self._keep_aside(hint.key, hint.record, done)
@@ -333,7 +333,7 @@ class HintedHandoff:
         if kept.is_sole:
             self._let_go(number, kept)
         if not any(map(self._context.peer_health.is_writable, kept.targets)):  # else it is gone in a moment
-            self._commits.hint(number, Hint(hint.key, hint.record, kept.targets, False))
+            self._commits.put_hint(number, Hint(hint.key, hint.record, kept.targets, False))
 
     # -- what others ask ---------------------------------------------------------------------------------------------
 

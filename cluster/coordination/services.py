@@ -14,7 +14,7 @@ from kvstore.cluster.replica.hash_trees import HashTrees
 from kvstore.cluster.replica.replica import Replica
 from kvstore.cluster.replica.watermarks import PartitionWatermarks
 from kvstore.cluster.runtime.tasks import Tasks, settle
-from kvstore.storage.engine import Engine
+from kvstore.storage.engine import StorageEngine
 from kvstore.storage.group_commit import GroupCommit
 
 
@@ -26,7 +26,7 @@ class NodeServices:
 
     context: ProtocolContext
     replica: Replica
-    engine: Engine
+    engine: StorageEngine
     commits: GroupCommit
     watermarks: PartitionWatermarks
     trees: HashTrees

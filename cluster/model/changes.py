@@ -13,8 +13,8 @@ import msgspec
 
 from kvstore.cluster.model.requests import ALWAYS, FENCES_MAX, Condition, Conflict, Fence
 from kvstore.storage.ballot import NONE, unix_ms_of
-from kvstore.storage.fences import joined
-from kvstore.storage.record import Lineage, Number, Record, is_intent
+from kvstore.storage.fences import merge_fences
+from kvstore.storage.record import Lineage, NonNegativeInt64, Record, is_intent
 from kvstore.storage.request_log import RequestId
 
 OLDEST = NONE + 1
@@ -27,12 +27,12 @@ class Put(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
     value: bytes | None
     content_type: str
     condition: Condition = ALWAYS
-    expires_at_ms: Number = 0
+    expires_at_ms: NonNegativeInt64 = 0
     """When the value expires, in Unix milliseconds; 0 is never."""
-    now_ms: Number = 0
+    now_ms: NonNegativeInt64 = 0
     """The coordinator's clock when it decided to write: what had expired by then is absent for this write."""
     fence: Fence | None = None
-    turn: Number = 0
+    turn: NonNegativeInt64 = 0
     """See WriteRequest."""
     keeps_value: bool = False
     """True if the put stands for a run of touches (coordination/writing/coalescing.py)."""
@@ -47,7 +47,7 @@ class Put(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
         if self.fence is not None:
             if self.highest_seen(base) > self.fence.number or self.is_one_too_many(base):
                 return None
-            fences = joined(fences, {self.fence.lock: self.fence.number})
+            fences = merge_fences(fences, {self.fence.lock: self.fence.number})
         record = Record(ballot, ballot, False, self.value, self.content_type, self.expires_at_ms, fences)
         return record.derived_from(base, keeps_value=self.keeps_value) if self.condition.kind else record
 
@@ -89,11 +89,11 @@ class Merge(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2):
         """Return the weak write under a new ballot, or None if it is superseded or a transaction holds the key."""
         weak = self.record
         if base is None:
-            return weak.under(ballot, weak=True)
+            return weak.with_ballot(ballot, weak=True)
         if is_intent(base) or self.is_superseded_by(base):
             return None
         if base.version < weak.version:
-            return weak.under(ballot, weak=True).bearing(base.fences)
+            return weak.with_ballot(ballot, weak=True).with_fences(base.fences)
         # Versions only grow, so the write needs a new one. The record is not marked as weak, because replicas would
         # then let it supersede every weak write below the new version.
         lineage = Lineage(weak.version, weak.version)
@@ -110,7 +110,7 @@ class Settle(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=3):
     renew: bool = False
     """Propose the record again even where a majority agrees on it: brings a replica along that a promise, whose
     proposer has died, keeps from taking a repair."""
-    now_ms: Number = 0
+    now_ms: NonNegativeInt64 = 0
     """The reader's clock, by which the value may have expired; 0 leaves it to the primary's."""
     fence: Fence | None = None
     """That of a reader who holds a lock: the key is to remember it, so that no earlier holder writes from now on."""
@@ -131,7 +131,7 @@ class Settle(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=3):
             return base
         if base is None:
             base = Record(ballot, max(floor, OLDEST), False, None)
-        return base.bearing({fence.lock: fence.number})
+        return base.with_fences({fence.lock: fence.number})
 
     def is_remembered(self, settled: Record | None) -> bool:
         """Whether what was settled bears the reader's fence, and no higher one of that lock."""

@@ -149,7 +149,7 @@ class ResolveIntent(Struct, frozen=True, array_like=True, tag=6):
         if base is None or (intent := intent_of(base)) is None or intent.attempt != self.attempt:
             return None
         record = intent.after if intent.after is not None and self.commits(intent) else intent.before
-        return record.under(ballot, weak=False).bearing(base.fences)
+        return record.with_ballot(ballot, weak=False).with_fences(base.fences)
 
     def commits(self, intent: Intent) -> bool:
         """Whether that is the very intent that the verdict names."""

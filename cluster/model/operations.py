@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from kvstore.cluster.model.changes import highest_seen, is_one_too_many
 from kvstore.cluster.model.requests import ALWAYS, Condition, Conflict, Fence
 from kvstore.storage.ballot import NONE
-from kvstore.storage.record import Number, Record, is_intent
+from kvstore.storage.record import NonNegativeInt64, Record, is_intent
 from kvstore.storage.request_log import RequestId
 
 DIGITS_MAX = 1_000
@@ -94,11 +94,11 @@ class Edit(Struct, frozen=True, array_like=True, tag=4):
     equals: bytes | None = None
     """The value that must be there."""
     fence: Fence | None = None
-    ttl_ms: Number = 0
+    ttl_ms: NonNegativeInt64 = 0
     """0 is for ever. For Add, Append and a Set that keeps the old one, only where they make the key."""
-    turn: Number = 0
+    turn: NonNegativeInt64 = 0
     """See WriteRequest."""
-    now_ms: Number = 0
+    now_ms: NonNegativeInt64 = 0
     """The coordinator's clock."""
     request: RequestId | None = None
     """Set if the edit runs alone and is safe to retry (retries.py)."""
@@ -154,7 +154,7 @@ def run(edits: Iterable[Edit], base: Record | None, version: int) -> Evaluated |
         if not isinstance(after, Record):
             return Failed(place, after)
         results.append(_result(edit, record, after))
-        record = after if edit.fence is None else after.bearing({edit.fence.lock: edit.fence.number})
+        record = after if edit.fence is None else after.with_fences({edit.fence.lock: edit.fence.number})
     return Evaluated(record, results)
 
 

@@ -31,7 +31,7 @@ import msgspec
 
 from kvstore.cluster.model.consistency import Level
 from kvstore.storage.engine import ScanEntry
-from kvstore.storage.record import Number, Record
+from kvstore.storage.record import NonNegativeInt64, Record
 from kvstore.storage.request_log import RequestId
 
 
@@ -72,7 +72,7 @@ class Fence(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """What a write or a read bears that is made under a lock: a key that has seen a higher number of it refuses it."""
 
     lock: str
-    number: Number
+    number: NonNegativeInt64
 
 
 class WriteRequest(msgspec.Struct, frozen=True, gc=False):
@@ -92,7 +92,7 @@ class WriteRequest(msgspec.Struct, frozen=True, gc=False):
     """How long the value lasts, from when the coordinator begins; 0 is for ever."""
     fence: Fence | None = None
     """At the strong level only."""
-    turn: Number = 0
+    turn: NonNegativeInt64 = 0
     """That of the Conflict which was the answer to the try before, if this is one more: who has tried for longest goes
     first. See coordination/writing/contests.py."""
     request: RequestId | None = None
@@ -164,7 +164,7 @@ class Conflict(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2):
     """The highest fence of that lock that the key has seen, where that was the reason."""
     is_full: bool = False
     """Whether the key bears the fences of FENCES_MAX other locks, and that was the reason."""
-    turn: Number = 0
+    turn: NonNegativeInt64 = 0
     """For the next try, where another wrote first; 0 where that would change nothing."""
 
 

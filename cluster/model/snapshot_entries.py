@@ -6,7 +6,7 @@ from msgspec import Struct, msgpack
 
 from kvstore.cluster.model.keys import REGISTER, Key
 from kvstore.storage.ballot import Ballot
-from kvstore.storage.record import Number, Record
+from kvstore.storage.record import NonNegativeInt64, Record
 
 RESTORE_KEY = REGISTER + b"restore"
 
@@ -18,8 +18,8 @@ class Entry(Struct, frozen=True, array_like=True, gc=False):
     version: Ballot = 0
     value: bytes | None = None
     content_type: str = ""
-    expires_at_ms: Number = 0
-    fences: dict[str, Number] | None = None
+    expires_at_ms: NonNegativeInt64 = 0
+    fences: dict[str, NonNegativeInt64] | None = None
 
     @classmethod
     def of(cls, key: bytes, record: Record) -> Entry:

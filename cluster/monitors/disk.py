@@ -15,7 +15,7 @@ import structlog
 
 from kvstore.cluster.membership.health import HealthFlag, NodeHealth
 from kvstore.cluster.runtime.tasks import Tasks, safely
-from kvstore.storage.engine import CommitFailed, DiskFull, Engine, StorageError, WriteLocked
+from kvstore.storage.engine import CommitFailed, OutOfDiskSpace, StorageEngine, StorageError, WriteLocked
 from kvstore.storage.group_commit import GroupCommit
 
 INTERVAL_S = 0.25
@@ -52,7 +52,7 @@ class DiskWatch:
     """Bars and clears this node's writes by the room on its disk."""
 
     def __init__(
-        self, engine: Engine, commits: GroupCommit, fitness: NodeHealth, tasks: Tasks, reserve_bytes: int
+        self, engine: StorageEngine, commits: GroupCommit, fitness: NodeHealth, tasks: Tasks, reserve_bytes: int
     ) -> None:
         self._engine = engine
         self._commits = commits
@@ -86,7 +86,7 @@ class DiskWatch:
         self._look_at_room()
 
     def _look_at_commits(self) -> None:
-        held_up_by = self._commits.held_up_by
+        held_up_by = self._commits.blocked_by
         was_stuck = bool(self._fitness.bars & HealthFlag.STUCK)
         if held_up_by is None:
             if was_stuck:
@@ -126,7 +126,7 @@ class DiskWatch:
         reserve = min(self.reserve_bytes, int(total * SHARE_MAX))
         needed = reserve * ENOUGH if self.is_read_only else reserve
         self._is_nearly_full = self.free_bytes < reserve * NEARLY_FULL
-        if self.free_bytes >= needed and not isinstance(self._commits.held_up_by, DiskFull):
+        if self.free_bytes >= needed and not isinstance(self._commits.blocked_by, OutOfDiskSpace):
             if self.is_read_only:
                 self._fitness.clear(HealthFlag.READ_ONLY)
                 log.warning("there is room on the disk again; this node takes writes", free_bytes=self.free_bytes)
@@ -164,7 +164,12 @@ class Reclaiming:
     """
 
     def __init__(
-        self, engine: Engine, commits: GroupCommit, tasks: Tasks, pause_s: float = PAUSE_S, step_bytes: int = STEP_BYTES
+        self,
+        engine: StorageEngine,
+        commits: GroupCommit,
+        tasks: Tasks,
+        pause_s: float = PAUSE_S,
+        step_bytes: int = STEP_BYTES,
     ) -> None:
         self._engine = engine
         self._commits = commits
@@ -187,7 +192,7 @@ class Reclaiming:
                 is_any_left = True
                 while is_any_left:
                     await asyncio.sleep(self._pause_s)
-                    is_any_left = await self._commits.alone(partial(self._engine.reclaim, self._step_bytes)) > 0
+                    is_any_left = await self._commits.run_exclusive(partial(self._engine.reclaim, self._step_bytes)) > 0
                     self._is_refused = False
         except CommitFailed:
             raise

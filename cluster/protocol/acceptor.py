@@ -74,8 +74,8 @@ class Acceptor:
     def prepare(self, state: ReplicaState, message: Prepare) -> Decision:
         """Grants the promise when the ballot is above everything promised and accepted."""
         if message.ballot > state.promised and message.ballot > state.ballot:
-            promised = ReplicaState(message.ballot, state.record, state.floor)
-            return Decision(promised, Promised(state.record, state.floor))
+            promised = ReplicaState(message.ballot, state.record, state.watermark)
+            return Decision(promised, Promised(state.record, state.watermark))
         return Decision(state, self.refusal(state))
 
     def accept(self, state: ReplicaState, message: Accept) -> Decision:
@@ -127,15 +127,19 @@ class Acceptor:
             kept = record
             displaced = held if self.displaces(held, record) else None
         if kept is not None and record is not None and held is not None:
-            kept = self.fenced(self.fenced(kept, held), record).inheriting(held).inheriting(record)
+            kept = (
+                self.fenced(self.fenced(kept, held), record)
+                .with_inherited_requests(held)
+                .with_inherited_requests(record)
+            )
         promised = max(promised, state.promised, kept.ballot if kept is not None else NONE)
-        return Decision(ReplicaState(promised, kept, NONE if kept else state.floor), Accepted(False), displaced)
+        return Decision(ReplicaState(promised, kept, NONE if kept else state.watermark), Accepted(False), displaced)
 
     def sealed(self, state: ReplicaState, message: Accept, seal: int) -> Decision | None:
         """The refusal of what is new and at or below a seal (cluster/replica/barriers.py); None for all else."""
         if message.record.ballot > seal or message.record.ballot == state.ballot:
             return None
-        return Decision(state, self.refusal(ReplicaState(max(state.promised, seal), state.record, state.floor)))
+        return Decision(state, self.refusal(ReplicaState(max(state.promised, seal), state.record, state.watermark)))
 
     def may_accept(self, state: ReplicaState, message: Accept) -> bool:
         """The rule, and the courtesy of a weak write to a strong proposer."""
@@ -151,11 +155,11 @@ class Acceptor:
 
     def fenced(self, record: Record, other: Record) -> Record:
         """The record with the other's fences joined to its own; itself (`is`) where they add nothing."""
-        return record.bearing(other.fences)
+        return record.with_fences(other.fences)
 
     def inheriting(self, record: Record, earlier: Record) -> Record:
         """Return the record with the logged requests that its proposer could not know (rule 6)."""
-        return record.inheriting(earlier)
+        return record.with_inherited_requests(earlier)
 
     def knew_fences(self, message: Accept, record: Record) -> bool:
         """Return True if the sender knew all fences and all logged requests of the record that is here now."""
@@ -169,7 +173,7 @@ class Acceptor:
 
     def refusal(self, state: ReplicaState) -> Refused:
         """What the proposer must be above, and whether a weak write is superseded here."""
-        weak = state.record.weak if state.record is not None else state.floor > NONE
+        weak = state.record.weak if state.record is not None else state.watermark > NONE
         return Refused(state.promised, state.ballot, state.version, weak)
 
 

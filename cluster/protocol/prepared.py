@@ -18,9 +18,9 @@ from itertools import islice
 from typing import NamedTuple
 
 from kvstore.storage.ballot import NONE
-from kvstore.storage.fences import digest_of
+from kvstore.storage.fences import fences_digest
 from kvstore.storage.record import Record, ReplicaState
-from kvstore.storage.request_log import RequestLog, digest_of_log
+from kvstore.storage.request_log import RequestLog, request_log_digest
 
 PREPARED_MS_MAX = 60_000
 """How old a prepared ballot may be used: a version's time, which people and weak writes see, is its ballot's."""
@@ -46,7 +46,7 @@ Summary = tuple[int, int, int]
 
 def summary_of(record: Record | None, floor: int) -> Summary:
     """Return the summary of a record that has no fences."""
-    return (NONE, 0, floor) if record is None else (record.ballot, digest_of_log(record.requests), NONE)
+    return (NONE, 0, floor) if record is None else (record.ballot, request_log_digest(record.requests), NONE)
 
 
 def prepared_from(ballot: int, own: ReplicaState | None, summaries: Iterable[Summary]) -> Prepared | None:
@@ -89,7 +89,7 @@ class PreparedBallots:
         if base is None:
             self._ballots[key] = (ballot, NONE, floor, None)
         else:
-            self._ballots[key] = (ballot, base.ballot, digest_of(base.fences), base.requests)
+            self._ballots[key] = (ballot, base.ballot, fences_digest(base.fences), base.requests)
 
     def take(self, key: bytes, expired_up_to: int | None = None) -> Prepared | None:
         """The prepared ballot, gone from here; None if there is none or it is not worth trying.
@@ -104,7 +104,7 @@ class PreparedBallots:
             return None
         if (record := state.record) is None:
             return Prepared(found[0], None, found[2]) if (state.promised, NONE) == found[:2] else None
-        if (state.promised, record.ballot, digest_of(record.fences), record.requests) != found:
+        if (state.promised, record.ballot, fences_digest(record.fences), record.requests) != found:
             return None
         return Prepared(found[0], record)
 

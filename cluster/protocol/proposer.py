@@ -228,7 +228,7 @@ class Proposer:
         proposal = record
         if proposal is None:
             assert base is not None, "an absent key is agreed on by every majority"
-            proposal = base.under(ballot, base.weak)
+            proposal = base.with_ballot(ballot, base.weak)
         elif not self._is_repeatable:
             if not self.is_own(base):  # else an earlier accept of ours may have been chosen, and nothing rules it out
                 self._sent_under = ballot
@@ -281,7 +281,7 @@ class Proposer:
             return base
         own_ms = self._now_ms()
         now_ms = max(own_ms, min(self.change.now_ms, own_ms + self._clock_offset_max_ms))
-        return base.deleted() if base.is_expired(now_ms) else base
+        return base.as_tombstone() if base.is_expired(now_ms) else base
 
     @property
     def _is_renewal(self) -> bool:
@@ -301,7 +301,7 @@ class Proposer:
         return self.sent is not None and base is not None and base.version == self.sent
 
     def _own_again(self, base: Record | None, ballot: int) -> Record | None:
-        return base.under(ballot, base.weak) if base is not None and self.is_own(base) else None
+        return base.with_ballot(ballot, base.weak) if base is not None and self.is_own(base) else None
 
     def _apply(self, base: Record | None, ballot: int) -> Record | None:
         """What the change makes of the base; under the origin that it had before, if it was sent before."""
@@ -362,7 +362,7 @@ class Proposer:
             return None
         for _, record in promises:
             if record is not None and record is not base:
-                base = base.bearing(record.fences).inheriting(record)
+                base = base.with_fences(record.fences).with_inherited_requests(record)
         return base
 
     def is_same(self, record: Record | None, base: Record | None) -> bool:

@@ -7,7 +7,7 @@ from typing import ClassVar
 import msgspec
 
 from kvstore.storage.ballot import Ballot
-from kvstore.storage.engine import Row
+from kvstore.storage.engine import RowSummary
 
 
 class Done(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=50):
@@ -27,7 +27,7 @@ class HandOver(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=52):
 class Surveyed(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=51):
     """A page of what this replica holds of a partition, and what it holds true of all its keys (replica/marks.py)."""
 
-    rows: list[Row]
+    rows: list[RowSummary]
     complete: bool
     floor: Ballot
     promise: Ballot

@@ -11,7 +11,7 @@ from typing import ClassVar
 import msgspec
 
 from kvstore.storage.ballot import Ballot
-from kvstore.storage.engine import Row
+from kvstore.storage.engine import RowSummary
 
 # -- anti-entropy ----------------------------------------------------------------------------------------------
 
@@ -34,7 +34,7 @@ class EntriesCompared(msgspec.Struct, frozen=True, array_like=True, gc=False, ta
 
     missing: bytes
     """Digests that the asker named and nothing here has."""
-    rows: list[Row]
+    rows: list[RowSummary]
     """Rows here that the asker did not name; the first of them where they are many."""
 
 
@@ -163,7 +163,7 @@ class RaisePromise(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1
 class Inventoried(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=37):
     """A page of what this replica holds of a partition, committed."""
 
-    rows: list[Row]
+    rows: list[RowSummary]
     complete: bool
 
 

@@ -6,7 +6,7 @@ from typing import ClassVar
 
 import msgspec
 
-from kvstore.storage.record import Number, Record
+from kvstore.storage.record import NonNegativeInt64, Record
 
 
 class Note(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -43,7 +43,7 @@ class Follow(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=61):
     position: int
     waiter: int | None = None
     """The slot of who asks, if he would rather wait a moment than be told of none."""
-    back: Number = 0
+    back: NonNegativeInt64 = 0
     """So many positions before it, too, as far as they are there."""
 
 
@@ -60,5 +60,5 @@ class AskExpiring(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=62
     grant: ClassVar[type] = Expiring
     prefix: bytes
     after: bytes
-    from_ms: Number
-    until_ms: Number
+    from_ms: NonNegativeInt64
+    until_ms: NonNegativeInt64

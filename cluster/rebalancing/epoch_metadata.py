@@ -6,7 +6,7 @@ from kvstore.cluster.membership.peer_history import PEERS
 from kvstore.cluster.membership.topology import Phase, Topology, encode_topology
 from kvstore.cluster.rebalancing.topology_register import FORGOTTEN
 from kvstore.cluster.recovery.startup_check import RECOVERY
-from kvstore.storage.engine import MOVED_FACT
+from kvstore.storage.engine import MEMBERS_CHANGED_METADATA
 
 TOPOLOGY = "topology"
 """The fact under which the topology is on disk."""
@@ -18,7 +18,7 @@ NEW_FOLDER = "it has been a member for longer than it has had this folder"
 def facts_of(topology: Topology, node_id: int) -> dict[str, bytes]:
     """Of the node in that slot, in that epoch."""
     facts = {TOPOLOGY: encode_topology(topology)}
-    return facts | {NODE_ID: b"%d" % node_id, MOVED_FACT: b"yes"} if topology.is_changed else facts
+    return facts | {NODE_ID: b"%d" % node_id, MEMBERS_CHANGED_METADATA: b"yes"} if topology.is_changed else facts
 
 
 def facts_of_admission(topology: Topology, node_id: int) -> dict[str, bytes]:

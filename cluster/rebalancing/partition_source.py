@@ -26,7 +26,7 @@ from kvstore.cluster.protocol.rebalancing_messages import (
 from kvstore.cluster.rebalancing.throttle import Pace
 from kvstore.cluster.recovery.partition_recovery import PAGE_ROWS_MAX
 from kvstore.storage.ballot import NONE
-from kvstore.storage.engine import Damaged, StorageError
+from kvstore.storage.engine import CorruptState, StorageError
 from kvstore.storage.record import ReplicaState
 
 LOAD_KEYS_FIRST = 8
@@ -47,7 +47,7 @@ class Holdings:
         self._parts = parts
         self._pace = pace
         self._reclaiming = Reclaiming(parts.engine, parts.commits, parts.tasks)
-        self._dropped = int(parts.engine.facts.get(DROPPED, b"0"))
+        self._dropped = int(parts.engine.metadata.get(DROPPED, b"0"))
 
     async def answer(self, request: StreamRequest, respond: Respond, token: int) -> None:
         """Tells only what it can vouch for, from before it begins to read until it is through."""
@@ -91,7 +91,7 @@ class Holdings:
                 await parts.commits.wait(parts.commits.ticket)
                 return Done()
             case Weigh():
-                return Weighed(*await parts.engine.weigh(*places))
+                return Weighed(*await parts.engine.estimate_size(*places))
 
     async def _load(self, fetch: Fetch) -> list[ReplicaState | None]:
         """Past the cache, which is the applications'. None for what is damaged."""
@@ -101,7 +101,7 @@ class Holdings:
         while keys := fetch.keys[len(states) : len(states) + step]:
             loaded = await self._parts.engine.load(keys)
             for key in keys:
-                state = found if not isinstance(found := loaded[key], Damaged) else None
+                state = found if not isinstance(found := loaded[key], CorruptState) else None
                 states.append(state)
                 size += size_of(key, state)
                 if size >= fetch.bytes_max:
@@ -145,7 +145,7 @@ class Holdings:
         try:
             while left is None or left:
                 rows = self._pace.begin()
-                left = await self._parts.commits.alone(partial(self._parts.engine.pack, left, rows))
+                left = await self._parts.commits.run_exclusive(partial(self._parts.engine.compact, left, rows))
                 await self._pace.rest(rows)
         except StorageError as error:
             log.warning("not all room of partitions that have moved is given back now", error=str(error))
@@ -155,7 +155,7 @@ class Holdings:
     def _note(self, dropped: int) -> None:
         if dropped != self._dropped:
             self._dropped = dropped
-            self._parts.commits.set_fact(DROPPED, b"%d" % dropped)
+            self._parts.commits.set_metadata(DROPPED, b"%d" % dropped)
 
 
 def size_of(key: bytes, state: ReplicaState | None) -> int:

@@ -104,7 +104,7 @@ class Mover:
             is_same = parts.topology() is topology
             respond(token, self._reported(topology, request) if is_same else Unhealthy("it is in another epoch"))
 
-        parts.commits.when(parts.commits.ticket, tell)
+        parts.commits.on_durable(parts.commits.ticket, tell)
 
     def _reported(self, topology: Topology, request: Report) -> Reported:
         parts = self._parts

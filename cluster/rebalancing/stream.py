@@ -50,7 +50,7 @@ from kvstore.cluster.replica.hash_trees import Place, place_of
 from kvstore.cluster.runtime.tasks import settle
 from kvstore.cluster.runtime.workers import work_on_all
 from kvstore.storage.ballot import NONE
-from kvstore.storage.engine import Row
+from kvstore.storage.engine import RowSummary
 from kvstore.storage.record import ReplicaState
 
 STREAMED = "streamed"
@@ -62,7 +62,7 @@ ROUNDS_AT_ONCE = 8
 ANSWER_S = 5.0
 RETRY_S = 0.25
 Granting = TypeVar("Granting")
-Rows = Mapping[bytes, Row]
+Rows = Mapping[bytes, RowSummary]
 
 
 class Streamed(msgspec.Struct):
@@ -90,7 +90,7 @@ class Stream:
         self._pace = pace
         self._topology = parts.topology()
         self._roster = parts.context.peer_health
-        noted = parts.engine.facts.get(STREAMED)
+        noted = parts.engine.metadata.get(STREAMED)
         streamed = msgspec.msgpack.decode(noted, type=Streamed) if noted else Streamed(0)
         self.streamed = streamed if streamed.epoch == self._topology.epoch else Streamed(self._topology.epoch)
         self.waits = ""
@@ -111,7 +111,7 @@ class Stream:
                 try:
                     while partition not in self.streamed.done and self._is_mine(partition):
                         await self._page(partition)
-                        self._parts.commits.set_fact(STREAMED, msgspec.msgpack.encode(self.streamed))
+                        self._parts.commits.set_metadata(STREAMED, msgspec.msgpack.encode(self.streamed))
                         self.waits = ""
                 except _Waits as reason:
                     self.waits = str(reason)
@@ -166,7 +166,7 @@ class Stream:
         are_majorities = all(len(one.intersection(node_ids)) >= majority(len(one)) for one in (old, new))
         return are_majorities and (old ^ new).difference(move.given_up).issubset(node_ids)
 
-    async def _copy(self, partition: int, source: int, lacking: tuple[int, ...], rows: list[Row]) -> list[bytes]:
+    async def _copy(self, partition: int, source: int, lacking: tuple[int, ...], rows: list[RowSummary]) -> list[bytes]:
         """Brings what these rows of the source stand for to those who lack it; the keys with which that did not do."""
         left: list[bytes] = []
         bytes_max = min(COPY_BYTES, self._pace.bytes_per_s // 4)
@@ -224,12 +224,12 @@ class Stream:
 
 def compare(
     sources: Mapping[int, Rows], targets: Mapping[int, Rows], turn: int
-) -> tuple[dict[tuple[int, tuple[int, ...]], list[Row]], list[bytes]]:
+) -> tuple[dict[tuple[int, tuple[int, ...]], list[RowSummary]], list[bytes]]:
     """What is to be copied, by the slot that has it and those that lack it; and the keys that need a round.
 
     turn: any number; says which of several sources that are as good is taken.
     """
-    to_copy: defaultdict[tuple[int, tuple[int, ...]], list[Row]] = defaultdict(list)
+    to_copy: defaultdict[tuple[int, tuple[int, ...]], list[RowSummary]] = defaultdict(list)
     to_settle: list[bytes] = []
     first, *others = sorted(sources, key=lambda node_id: (node_id + turn) % len(sources))
     for key in {key: None for rows in sources.values() for key in rows}:
@@ -253,7 +253,7 @@ def compare(
     return to_copy, to_settle
 
 
-def _covers(there: Row | None, row: Row) -> bool:
+def _covers(there: RowSummary | None, row: RowSummary) -> bool:
     return (
         there is not None
         and (there.ballot, there.fences) == (row.ballot, row.fences)
@@ -261,6 +261,6 @@ def _covers(there: Row | None, row: Row) -> bool:
     )
 
 
-def _rows_up_to(rows: list[Row], end: Place | None) -> Rows:
+def _rows_up_to(rows: list[RowSummary], end: Place | None) -> Rows:
     count = len(rows) if end is None else bisect_right(rows, end, key=place_of)
     return {row.key: row for row in rows[:count]}

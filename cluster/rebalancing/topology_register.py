@@ -74,9 +74,9 @@ class TopologyRegister:
         self._acceptor = Acceptor()
         usual = parts.context
         self._context = ProtocolContext(_ToCells(usual), usual.ballots, usual.clock, usual.random, usual.peer_health)
-        noted = parts.engine.facts.get(CELL)
+        noted = parts.engine.metadata.get(CELL)
         self._epoch, self._state = _decode_votes(noted) if noted else (0, ReplicaState())
-        self.is_forgotten = bool(parts.engine.facts.get(FORGOTTEN))
+        self.is_forgotten = bool(parts.engine.metadata.get(FORGOTTEN))
 
     # -- voting ------------------------------------------------------------------------------------------------
 
@@ -108,7 +108,7 @@ class TopologyRegister:
             reply = decision.reply
             if decision.state is not state:
                 self._keep(decision.state)
-        commits.when(commits.ticket, partial(respond, token, reply))
+        commits.on_durable(commits.ticket, partial(respond, token, reply))
 
     def _why_not(self, key: bytes) -> str | None:
         if key != _key_of(self._parts.topology()):
@@ -121,7 +121,7 @@ class TopologyRegister:
         self._epoch = self._parts.topology().epoch
         self._state = state
         self._context.ballots.absorb(state.promised)
-        self._parts.commits.set_fact(CELL, _encode((self._epoch, state)))
+        self._parts.commits.set_metadata(CELL, _encode((self._epoch, state)))
 
     # -- proposing ---------------------------------------------------------------------------------------------
 
@@ -199,7 +199,7 @@ class TopologyRegister:
     def forget(self) -> None:
         """This node has lost its memory."""
         self.is_forgotten = True
-        self._parts.commits.set_fact(FORGOTTEN, b"yes")
+        self._parts.commits.set_metadata(FORGOTTEN, b"yes")
 
     async def relearn(self, above_all: Callable[[], int]) -> None:
         """Tries a round without this member, as repair/amnesia/rounds.py does for a key. Raises EpochEnded."""
@@ -219,7 +219,7 @@ class TopologyRegister:
             self._keep(self._acceptor.restore(self.state, end.record, self._context.ballots.highest).state)
             self._chosen(end.record)
         self.is_forgotten = False
-        self._parts.commits.set_fact(FORGOTTEN, b"")
+        self._parts.commits.set_metadata(FORGOTTEN, b"")
 
 
 class _ToCells:

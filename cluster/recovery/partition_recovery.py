@@ -29,7 +29,7 @@ from kvstore.cluster.recovery.startup_check import RECOVERY, UNVERIFIED_FROM
 from kvstore.cluster.replica.hash_trees import Place, place_of
 from kvstore.cluster.runtime.workers import work_on_all
 from kvstore.storage.ballot import NONE
-from kvstore.storage.engine import CUT_SHORT_FACT, Row, StorageError
+from kvstore.storage.engine import LOG_TRUNCATED_METADATA, RowSummary, StorageError
 from kvstore.storage.record import Record
 
 PARTITIONS_AT_ONCE = 4
@@ -98,7 +98,7 @@ class Recovery:
     def begin(self, reason: str) -> None:
         """Bars this node at once, and begins; once more from the beginning, if it was at it already."""
         self._reason = reason
-        self._commits.set_fact(RECOVERY, reason.encode())
+        self._commits.set_metadata(RECOVERY, reason.encode())
         self._heard_since.clear()
         self._barred_s = self._clock.monotonic_s()
         self._bar_all()
@@ -147,12 +147,12 @@ class Recovery:
                 self.progress = Progress(partitions=len(waiting))
                 await work_on_all(waiting, self._work_on, PARTITIONS_AT_ONCE)
                 if not self._must_begin_anew:
-                    self._commits.set_fact(RECOVERY, b"")
-                    self._commits.set_fact(CUT_SHORT_FACT, b"")
-                    await self._commits.wait(self._commits.set_fact(UNVERIFIED_FROM, b""))
+                    self._commits.set_metadata(RECOVERY, b"")
+                    self._commits.set_metadata(LOG_TRUNCATED_METADATA, b"")
+                    await self._commits.wait(self._commits.set_metadata(UNVERIFIED_FROM, b""))
                     if not self._must_begin_anew:
                         break
-                    self._commits.set_fact(RECOVERY, self._reason.encode())
+                    self._commits.set_metadata(RECOVERY, self._reason.encode())
         finally:
             reporter.cancel()
             self._is_running = False
@@ -210,7 +210,7 @@ class Recovery:
             if after is None:
                 break
         if floor != NONE:
-            self._commits.set_fact(*self._marks.raise_floor(partition, floor))
+            self._commits.set_metadata(*self._marks.raise_floor(partition, floor))
         await self._commits.wait(self._partitions.raise_promise(partition, ballot))
 
     async def _choose_ballot(self, partition: int, others: tuple[int, ...]) -> int:
@@ -264,11 +264,11 @@ class Recovery:
         self.progress.keys_kept += len(findings.kept)
         return end
 
-    async def _own_rows(self, partition: int, after: Place | None, end: Place | None) -> list[Row]:
+    async def _own_rows(self, partition: int, after: Place | None, end: Place | None) -> list[RowSummary]:
         """This replica's rows behind `after`, up to `end` at least."""
         await self._commits.wait(self._commits.ticket)
         first, behind = self._trees.places_of(partition)
-        rows: list[Row] = []
+        rows: list[RowSummary] = []
         while True:
             page = await self._engine.rows(first, behind, after, PAGE_ROWS)
             rows += page.rows
@@ -328,7 +328,7 @@ class Witness:
         else:
             ticket = parts.replica.partitions.raise_promise(partition, request.ballot)
             floor = parts.watermarks.floors.get(partition, NONE)
-            parts.commits.when(ticket, partial(respond, token, PromiseRaised(floor)))
+            parts.commits.on_durable(ticket, partial(respond, token, PromiseRaised(floor)))
 
     async def _list(self, inventory: Inventory, respond: Respond, token: int) -> None:
         parts = self._parts

@@ -17,7 +17,7 @@ from kvstore.cluster.protocol.rebalancing_messages import Surveyed
 from kvstore.cluster.protocol.repair_messages import Inventoried
 from kvstore.cluster.replica.hash_trees import Place, place_of
 from kvstore.storage.ballot import NONE
-from kvstore.storage.engine import Row
+from kvstore.storage.engine import RowSummary
 
 
 class Copy(NamedTuple):
@@ -70,7 +70,7 @@ def compare(witnesses: Sequence[Mapping[bytes, Copy]], own: Mapping[bytes, Copy]
     return findings
 
 
-def copies_of(rows: Sequence[Row], end: Place | None) -> dict[bytes, Copy]:
+def copies_of(rows: Sequence[RowSummary], end: Place | None) -> dict[bytes, Copy]:
     """What the rows with a record say, by key, up to that place."""
     return {
         row.key: Copy(row.ballot, row.fences, row.requests)

@@ -26,7 +26,7 @@ from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.recovery.partition_recovery import Recovery
 from kvstore.cluster.recovery.rounds import Rounds
 from kvstore.cluster.runtime.clock import Clock
-from kvstore.storage.engine import CantMend, Engine, Rot, StorageError
+from kvstore.storage.engine import CorruptRow, RepairFailed, StorageEngine, StorageError
 
 QUARANTINE = "quarantine"
 """The fact that lists the keys whose damaged rows were removed and that are not settled yet."""
@@ -64,14 +64,14 @@ class Quarantine:
         self._topology = parts.topology
         self._others = parts.other_replicas
         self._holds = parts.holds_partition
-        noted = parts.engine.facts.get(QUARANTINE)
+        noted = parts.engine.metadata.get(QUARANTINE)
         self._noted: dict[bytes, str] = _decode(noted) if noted else {}
         self._under_way: set[bytes] = set()
         self._passed_over: set[int] = {0}
         for key, reason in self._noted.items():
             self._states.exclude(key, reason)
 
-    async def found(self, rotten: list[Rot]) -> None:
+    async def found(self, rotten: list[CorruptRow]) -> None:
         """A scrub has found damaged rows: their keys take part in nothing from now on, and the rows go."""
         for rot in rotten:
             if rot.row == 0:  # kept aside, or a hint: no acceptor's memory
@@ -94,7 +94,7 @@ class Quarantine:
             finally:
                 self._under_way -= keys.keys()
 
-    async def _exclude(self, keys: Mapping[bytes, Rot]) -> None:
+    async def _exclude(self, keys: Mapping[bytes, CorruptRow]) -> None:
         for key, rot in keys.items():
             if key not in self._states.damaged:
                 log.error("a record is damaged; this replica takes no part for its key until it is settled anew",
@@ -108,8 +108,8 @@ class Quarantine:
         """Removes rows once it is on disk that something is to be recovered for them."""
         await self._commits.wait(self._commits.ticket)
         try:
-            await self._commits.alone(lambda: self._engine.mend(rows))
-        except CantMend as error:
+            await self._commits.run_exclusive(lambda: self._engine.repair_rows(rows))
+        except RepairFailed as error:
             # They stay, and what is written anew for their keys is another row. Only a new folder is without them.
             self._passed_over.update(rows)
             log.error("damaged rows can't be removed; let this node start with a new folder soon", error=str(error))
@@ -158,13 +158,13 @@ class Quarantine:
             self._under_way.discard(key)
 
     def _note(self) -> int:
-        return self._commits.set_fact(QUARANTINE, _encode(self._noted))
+        return self._commits.set_metadata(QUARANTINE, _encode(self._noted))
 
 
-def condemn(engine: Engine, reason: str) -> bool:
+def condemn(engine: StorageEngine, reason: str) -> bool:
     """Has a damaged database set aside at the next start; whether that could be noted."""
     try:
-        engine.condemn(reason)
+        engine.mark_corrupt(reason)
     except OSError as error:
         log.error("it can't be noted that the database is damaged", error=str(error))
         return False
@@ -178,7 +178,11 @@ class Scrubbing:
     """
 
     def __init__(
-        self, engine: Engine, clock: Clock, period_s: float, on_rot: Callable[[list[Rot]], Awaitable[None]]
+        self,
+        engine: StorageEngine,
+        clock: Clock,
+        period_s: float,
+        on_rot: Callable[[list[CorruptRow]], Awaitable[None]],
     ) -> None:
         """on_rot is told of damaged rows, and awaited before the sweep goes on."""
         self._engine = engine
@@ -206,8 +210,8 @@ class Scrubbing:
         while last is not None:
             page = await self._engine.scrub(last, STEP_ROWS)
             self.rows += page.checked
-            if page.rotten:
-                await self._on_rot(page.rotten)
+            if page.corrupt:
+                await self._on_rot(page.corrupt)
             last = page.last
             if last is not None:
                 await asyncio.sleep(STEP_ROWS / ROWS_PER_S)

@@ -71,12 +71,12 @@ class Recollection:
         self._on_lost = on_lost
         self.boot = self._new_boot()
         self._is_noting = False
-        self.peers = PeerMemory(engine.facts.get(PEERS))
+        self.peers = PeerMemory(engine.metadata.get(PEERS))
         self._noted = set(self.peers.node_ids)  # those of whom something is on disk
         began_with = engine.commit_sequence
-        if noted := engine.facts.get(UNVERIFIED_FROM):
+        if noted := engine.metadata.get(UNVERIFIED_FROM):
             began_with = min(began_with, int(noted))
-        commits.set_fact(UNVERIFIED_FROM, str(began_with).encode())
+        commits.set_metadata(UNVERIFIED_FROM, str(began_with).encode())
         self._unverified_from: int | None = began_with
         """Until the disk knows that this run is verified, or it recovers."""
         self.verification = Verification(
@@ -85,14 +85,14 @@ class Recollection:
             lambda node_id: topology().name_of(node_id),
             incarnation=engine.incarnation,
             began_with=began_with,
-            sets=self._sets_if_copied(engine.facts.get(PLACE, b""), place, topology, parts.node_id),
+            sets=self._sets_if_copied(engine.metadata.get(PLACE, b""), place, topology, parts.node_id),
         )
         self._place = place.encode()
-        if unfinished := engine.facts.get(RECOVERY):
+        if unfinished := engine.metadata.get(RECOVERY):
             self.verification.lose(unfinished.decode())
-        elif engine.was_cut_short is not None:
-            self.verification.lose(engine.was_cut_short)
-            commits.set_fact(RECOVERY, engine.was_cut_short.encode())
+        elif engine.log_truncation_reason is not None:
+            self.verification.lose(engine.log_truncation_reason)
+            commits.set_metadata(RECOVERY, engine.log_truncation_reason.encode())
         self.rounds = Rounds(parts, clock_offset_max_s)
         if self.verification.is_copied:
             self.rounds.step_aside()
@@ -195,8 +195,8 @@ class Recollection:
             if not self._is_noting:
                 self._is_noting = True
                 self._note_place()
-                self._commits.when(self._commits.set_fact(UNVERIFIED_FROM, b""), self._verified)
-            elif self._commits.held_up_by:
+                self._commits.on_durable(self._commits.set_metadata(UNVERIFIED_FROM, b""), self._verified)
+            elif self._commits.blocked_by:
                 self._take_part()
         elif is_unverified and standing is Standing.UNVERIFIED:
             self._fitness.bar(HealthFlag.UNVERIFIED, self.verification.question)
@@ -231,9 +231,9 @@ class Recollection:
 
     def _note_place(self) -> None:
         """All that this folder has forgotten, if it is a copy, is known now."""
-        places = self._engine.facts.get(PLACE, b"").split()
+        places = self._engine.metadata.get(PLACE, b"").split()
         if self._place and places[:1] != [self._place]:
-            self._commits.set_fact(PLACE, b" ".join([self._place, *places[:1]]))
+            self._commits.set_metadata(PLACE, b" ".join([self._place, *places[:1]]))
 
     def _new_boot(self) -> int:
         return self._context.random.getrandbits(_BOOT_BITS) or 1
@@ -246,4 +246,6 @@ class Recollection:
 
     def _note_peers(self) -> None:
         node_ids = self.peers.node_ids
-        self._commits.when(self._commits.set_fact(PEERS, self.peers.pack()), partial(self._noted.update, node_ids))
+        self._commits.on_durable(
+            self._commits.set_metadata(PEERS, self.peers.pack()), partial(self._noted.update, node_ids)
+        )

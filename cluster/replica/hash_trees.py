@@ -16,9 +16,9 @@ from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from hashlib import blake2b
 
 from kvstore.storage.ballot import NONE
-from kvstore.storage.engine import Engine, Row
-from kvstore.storage.fences import digest_of
-from kvstore.storage.keyspace import HASH_BITS, bounds_of, hash_of, partition_of
+from kvstore.storage.engine import RowSummary, StorageEngine
+from kvstore.storage.fences import fences_digest
+from kvstore.storage.keyspace import HASH_BITS, hash_of, hash_range_of, partition_of
 from kvstore.storage.record import Record
 
 LEAVES = 256
@@ -39,7 +39,7 @@ def digest_of_record(key: bytes, record: Record | None) -> int:
     if record is None:
         return 0
     if record.fences:
-        return digest(key, record.ballot, digest_of(record.fences))
+        return digest(key, record.ballot, fences_digest(record.fences))
     # digest() without fences, written out: three times a put
     hashing = _empty.copy()
     hashing.update(record.ballot.to_bytes(8, "big") + key)
@@ -98,7 +98,7 @@ class HashTrees:
                 self._roots.pop(leaf // LEAVES, None)
         return totals
 
-    async def rebuild(self, engine: Engine) -> dict[int, int]:
+    async def rebuild(self, engine: StorageEngine) -> dict[int, int]:
         """Sums up all rows anew, for when the sums on disk are lost; gives those that are not 0, for the disk.
 
         Nothing may be written meanwhile, so it has its place before the node serves.
@@ -139,19 +139,19 @@ class HashTrees:
 
     def places_of(self, partition: int) -> tuple[int, int]:
         """The range of the key space that a partition covers: its first place, and the first behind it."""
-        return bounds_of(partition, self.partitions)
+        return hash_range_of(partition, self.partitions)
 
     def places(self, leaf: int) -> tuple[int, int]:
         """The range of the key space that a leaf covers: its first place, and the first behind it."""
-        return bounds_of(leaf, self._leaves_in_all)
+        return hash_range_of(leaf, self._leaves_in_all)
 
 
-def place_of(row: Row) -> Place:
+def place_of(row: RowSummary) -> Place:
     """Where the row stands."""
     return hash_of(row.key), row.key
 
 
-async def pages_of(engine: Engine, first: int, behind: int) -> AsyncIterator[Sequence[Row]]:
+async def pages_of(engine: StorageEngine, first: int, behind: int) -> AsyncIterator[Sequence[RowSummary]]:
     """All rows of a range of the key space, some at a time; see Engine.rows. Raises StorageError."""
     is_complete = False
     after = None

@@ -12,7 +12,7 @@ import asyncio
 
 import structlog
 
-from kvstore.storage.engine import Engine, StorageError
+from kvstore.storage.engine import StorageEngine, StorageError
 from kvstore.storage.keyspace import HASH_BITS, hash_of
 
 SLICE_BITS = 24
@@ -42,7 +42,7 @@ class KeyFilter:
         place = hash_of(key)
         return self.is_complete and not self._bits[place >> _BYTE_SHIFT] >> (place >> _BIT_SHIFT & 7) & 1
 
-    async def fill(self, engine: Engine) -> None:
+    async def fill(self, engine: StorageEngine) -> None:
         """Adds all keys on disk. What comes into memory meanwhile is added by those who bring it."""
         last = b""
         try:

@@ -15,7 +15,7 @@ import structlog
 from kvstore.cluster.protocol.messages import ReplicaRequest, Respond, Unhealthy
 from kvstore.cluster.replica.states import States
 from kvstore.cluster.runtime.tasks import Tasks, safely, settle
-from kvstore.storage.engine import Damaged, Engine, StorageError
+from kvstore.storage.engine import CorruptState, StorageEngine, StorageError
 from kvstore.storage.record import ReplicaState
 
 LOADING_KEYS_MAX = 20_000
@@ -31,7 +31,11 @@ class Loading:
     """One replica's."""
 
     def __init__(
-        self, engine: Engine, states: States, tasks: Tasks, handle: Callable[[ReplicaRequest, Respond, int], None]
+        self,
+        engine: StorageEngine,
+        states: States,
+        tasks: Tasks,
+        handle: Callable[[ReplicaRequest, Respond, int], None],
     ) -> None:
         """handle(request, respond, token) decides a request whose key is in memory now."""
         self._engine = engine
@@ -105,7 +109,7 @@ class Loading:
     async def _load(self) -> None:
         keys = self._to_load
         self._to_load = []
-        loaded: dict[bytes, ReplicaState | Damaged] = {}
+        loaded: dict[bytes, ReplicaState | CorruptState] = {}
         try:
             loaded = await self._engine.load(keys)
         except StorageError as error:
@@ -115,7 +119,7 @@ class Loading:
                 safely(self._loaded, key, loaded.get(key))
             self._states.shrink()
 
-    def _loaded(self, key: bytes, found: ReplicaState | Damaged | None) -> None:
+    def _loaded(self, key: bytes, found: ReplicaState | CorruptState | None) -> None:
         """A key's state is here, or it is clear that it can't be had: those who wait are told."""
         waiting = self._waiting.pop(key)
         damaged = self._states.damaged
@@ -125,7 +129,7 @@ class Loading:
         elif isinstance(found, ReplicaState) and key not in damaged:  # a scrub may have found more than the load
             self._states.take_in(key, found)
         else:
-            if isinstance(found, Damaged):
+            if isinstance(found, CorruptState):
                 damaged[key] = found.reason
                 log.error("a record is damaged; this replica takes no part for its key", key=repr(key),
                           reason=found.reason)  # fmt: skip

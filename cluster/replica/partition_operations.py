@@ -9,7 +9,7 @@ from kvstore.cluster.replica.loading import Loading
 from kvstore.cluster.replica.states import States
 from kvstore.cluster.runtime.ballot_clock import BallotClock
 from kvstore.storage.ballot import NONE
-from kvstore.storage.engine import Damaged, Engine
+from kvstore.storage.engine import CorruptState, StorageEngine
 from kvstore.storage.keyspace import hash_of
 from kvstore.storage.record import ReplicaState
 
@@ -21,7 +21,7 @@ _NOTHING = ReplicaState()
 class WholePartitions:
     """One replica's."""
 
-    def __init__(self, engine: Engine, clock: BallotClock, states: States, loading: Loading) -> None:
+    def __init__(self, engine: StorageEngine, clock: BallotClock, states: States, loading: Loading) -> None:
         self._engine = engine
         self._clock = clock
         self._states = states
@@ -33,7 +33,7 @@ class WholePartitions:
     def raise_promise(self, partition: int, ballot: int) -> int:
         """Promises this ballot for every key of the partition; the ticket of the commit after which it holds."""
         self._clock.absorb(ballot)
-        ticket = self._commits.set_fact(*self._marks.raise_promise(partition, ballot))
+        ticket = self._commits.set_metadata(*self._marks.raise_promise(partition, ballot))
         self._states.mark(partition, ticket)
         return ticket
 
@@ -42,7 +42,7 @@ class WholePartitions:
 
         Nothing goes by it: a tombstone that is here says more than a floor does.
         """
-        ticket = self._commits.set_fact(*self._marks.raise_floor(partition, floor))
+        ticket = self._commits.set_metadata(*self._marks.raise_floor(partition, floor))
         self._states.mark(partition, ticket, absent_only=True)
         return ticket
 
@@ -66,11 +66,11 @@ class WholePartitions:
                 commits.set_leaf(*trees.exchange(hash_of(row.key), digest(row.key, row.ballot, row.fences), 0))
         if not rows:
             for leaf in filter(trees.sum_of, trees.leaves_of(partition)):  # of rows that were damaged
-                commits.mend_leaf(*trees.set_sum(leaf, 0))
+                commits.repair_leaf(*trees.set_sum(leaf, 0))
             for key in [key for key in states.damaged if first <= hash_of(key) < behind]:
                 del states.damaged[key]
             for fact in self._marks.clear(partition):
-                commits.set_fact(*fact)
+                commits.set_metadata(*fact)
                 for key in [key for key, entry in states.cache.entries() if first <= entry.place < behind]:
                     states.cache.remove(key)
         await commits.wait(commits.ticket)
@@ -104,9 +104,9 @@ class WholePartitions:
         finally:
             del self._states.purging[partition]
 
-    def _is_droppable(self, key: bytes, found: ReplicaState | Damaged, floor: int, touched: set[bytes]) -> bool:
+    def _is_droppable(self, key: bytes, found: ReplicaState | CorruptState, floor: int, touched: set[bytes]) -> bool:
         """Whether what was read of the key is still all there is of it, and nobody needs it any more."""
-        if isinstance(found, Damaged) or key in touched or key in self._loading or key in self._states.damaged:
+        if isinstance(found, CorruptState) or key in touched or key in self._loading or key in self._states.damaged:
             return False
         if found.record is not None and found.record.fences:
             return False  # a fence outlives its key: see Record.fences
@@ -115,7 +115,7 @@ class WholePartitions:
             entry is None or (entry.ticket <= self._commits.committed and entry.state.promised <= floor)
         )
 
-    def _drop(self, key: bytes, found: ReplicaState | Damaged) -> ReplicaState:
+    def _drop(self, key: bytes, found: ReplicaState | CorruptState) -> ReplicaState:
         """The row goes with the next commit. Until then memory says what the disk does not say yet."""
         assert isinstance(found, ReplicaState)
         absent = self._marks.put_on(key, _NOTHING)

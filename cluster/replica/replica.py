@@ -49,7 +49,7 @@ from kvstore.cluster.replica.watermarks import PartitionWatermarks
 from kvstore.cluster.runtime.ballot_clock import BallotClock
 from kvstore.cluster.runtime.tasks import Tasks
 from kvstore.storage.ballot import NONE
-from kvstore.storage.engine import Engine, StorageError
+from kvstore.storage.engine import StorageEngine, StorageError
 from kvstore.storage.group_commit import GroupCommit
 from kvstore.storage.record import Record, ReplicaState
 
@@ -63,7 +63,7 @@ class Replica:
 
     def __init__(
         self,
-        engine: Engine,
+        engine: StorageEngine,
         commits: GroupCommit,
         clock: BallotClock,
         tasks: Tasks,
@@ -137,7 +137,7 @@ class Replica:
         get = self._cache.get
         credible_max = self._clock.credible_max
         decide = self._how_accepts_are_decided()
-        ticket = self._commits.gathering
+        ticket = self._commits.open_batch
         try:
             for place, accept in accepts:
                 key = accept.key
@@ -196,7 +196,7 @@ class Replica:
         bars = self._fitness.bars
         credible_max = self._clock.credible_max
         decide = self._acceptor.prepare
-        ticket = self._commits.gathering
+        ticket = self._commits.open_batch
         for place, prepare in enumerate(prepares):
             key = prepare.key
             ballot = prepare.ballot
@@ -214,7 +214,7 @@ class Replica:
             if is_plain_promise(decision.reply):
                 last = max(last, entry.ticket)
                 if summaries is not None:
-                    summaries[place] = summary_of(before.record, before.floor)
+                    summaries[place] = summary_of(before.record, before.watermark)
             else:
                 left.append(place)
         if changed:
@@ -297,7 +297,7 @@ class Replica:
         if ticket <= self._commits.committed:
             respond(token, reply)
         else:
-            self._commits.when(ticket, partial(respond, token, reply))
+            self._commits.on_durable(ticket, partial(respond, token, reply))
 
     async def scan(self, request: Scan) -> PeerReply:
         """A page of this replica's committed records; none where a record in its range takes part in nothing, for its

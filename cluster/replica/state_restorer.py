@@ -16,7 +16,7 @@ from kvstore.cluster.replica.loading import Loading
 from kvstore.cluster.replica.states import States
 from kvstore.cluster.runtime.tasks import Tasks
 from kvstore.storage.ballot import NONE
-from kvstore.storage.engine import Damaged, Engine
+from kvstore.storage.engine import CorruptState, StorageEngine
 from kvstore.storage.record import Record, ReplicaState
 
 LEAF_ATTEMPTS = 20
@@ -27,7 +27,7 @@ class Relearning:
     """One replica's."""
 
     def __init__(
-        self, engine: Engine, tasks: Tasks, states: States, loading: Loading, gates: Gates, acceptor: Acceptor
+        self, engine: StorageEngine, tasks: Tasks, states: States, loading: Loading, gates: Gates, acceptor: Acceptor
     ) -> None:
         self._engine = engine
         self._tasks = tasks
@@ -58,14 +58,14 @@ class Relearning:
             entry = self._states.cache.get(key) or entries[key]
             state = entry.state if entry is not None else loaded[key]
             self._gates.void(self._trees.partition_of(key))
-            is_damaged = isinstance(state, Damaged) or key in self._states.damaged
-            if isinstance(state, Damaged):
+            is_damaged = isinstance(state, CorruptState) or key in self._states.damaged
+            if isinstance(state, CorruptState):
                 state = _NOTHING  # a row that was only lost, behind an index that had rotted, is true
             decision = self._acceptor.restore(self._marks.put_on(key, state), record, promised)
             self._loading.outdate(key)
             ticket = self._states.write(key, None, state.record, decision)
             if is_damaged:
-                self._commits.when(ticket, partial(self._restored, key))
+                self._commits.on_durable(ticket, partial(self._restored, key))
         return ticket
 
     def _restored(self, key: bytes) -> None:
@@ -77,7 +77,7 @@ class Relearning:
     async def forget(self, keys: Iterable[bytes]) -> None:
         """Drops what the floor of its partition covers and nobody else holds. The partition is recovering."""
         for key, state in (await self._engine.load(list(keys))).items():
-            if not isinstance(state, Damaged):
+            if not isinstance(state, CorruptState):
                 self._loading.outdate(key)
                 self.changes += 1
                 self._states.cache.remove(key)
@@ -97,5 +97,5 @@ class Relearning:
             async for rows in pages_of(self._engine, first, behind):
                 total += sum(digest(row.key, row.ballot, row.fences) for row in rows if row.ballot != NONE)
             if self._trees.sum_of(leaf) == before:
-                await self._commits.wait(self._commits.mend_leaf(*self._trees.set_sum(leaf, total)))
+                await self._commits.wait(self._commits.repair_leaf(*self._trees.set_sum(leaf, total)))
                 return

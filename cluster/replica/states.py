@@ -106,11 +106,11 @@ class States:
 
     def keep_aside(self, key: bytes, record: Record, kept: Callable[[], None]) -> None:
         """Keeps a weak write on disk that could not be brought in; calls back when it is there."""
-        self.commits.when(self._keep(key, record), kept)
+        self.commits.on_durable(self._keep(key, record), kept)
 
     def _keep(self, key: bytes, record: Record) -> int:
-        ticket = self.commits.keep(key, record)
-        self.commits.when(ticket, partial(self._on_kept_aside, key, record))
+        ticket = self.commits.put_displaced(key, record)
+        self.commits.on_durable(ticket, partial(self._on_kept_aside, key, record))
         return ticket
 
     def drop(self, key: bytes, record: Record | None) -> int:

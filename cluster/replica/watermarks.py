@@ -35,11 +35,11 @@ class PartitionWatermarks:
             return state
         partition = self._partition_of(key)
         promised = max(state.promised, self.promises.get(partition, NONE))
-        floor = state.floor
+        floor = state.watermark
         if state.record is None:
             floor = max(floor, self.floors.get(partition, NONE))
             promised = max(promised, floor)
-        if (promised, floor) == (state.promised, state.floor):
+        if (promised, floor) == (state.promised, state.watermark):
             return state
         return ReplicaState(promised, state.record, floor)
 

@@ -143,7 +143,7 @@ class Cuts:
                 self._drop(name)
 
         try:
-            await self._parts.commits.alone(pause)
+            await self._parts.commits.run_exclusive(pause)
             while name in self._cuts and self._now_s() < cut.used_s + UNREAD_S_MAX:  # noqa: ASYNC110
                 await asyncio.sleep(PAUSE_S_MAX)
         except StorageError as error:
@@ -163,7 +163,7 @@ class Cuts:
     async def _resumed(self) -> Noted:
         parts = self._parts
         sample = next(filter(parts.holds_partition, range(parts.trees.partitions)), 0)
-        values, _ = await parts.engine.weigh(*parts.trees.places_of(sample))
+        values, _ = await parts.engine.estimate_size(*parts.trees.places_of(sample))
         return Noted(values * parts.trees.partitions)
 
     async def _page(self, cut: Cut, after: bytes) -> PeerReply:

@@ -33,7 +33,7 @@ from kvstore.cluster.runtime.workers import work_on_all
 from kvstore.cluster.snapshots.errors import Refusal, TooFew
 from kvstore.cluster.snapshots.restore_status import RestoreStatus
 from kvstore.storage.ballot import NONE, Ballot
-from kvstore.storage.record import Number
+from kvstore.storage.record import NonNegativeInt64
 
 LOCKS = state.lock_key("")
 VOTES = vote_key("")
@@ -63,7 +63,7 @@ class Part(Struct, frozen=True, forbid_unknown_fields=True):
     backup: Annotated[str, Meta(min_length=1, max_length=64)]
     version: Ballot = NONE
     fence: Annotated[int, Meta(ge=0, le=1 << 62)] = 0
-    value_bytes: Number = 0
+    value_bytes: NonNegativeInt64 = 0
     """These three are the highest in the whole backup."""
     entries: Annotated[tuple[Entry, ...], Meta(max_length=ENTRIES_MAX)] = ()
     is_last: bool = False
@@ -203,7 +203,7 @@ class Restoring:
         topology = self._parts.topology()
         shares: dict[int, list[Accept]] = defaultdict(list)
         for entry, ballot in zip(entries, ballots, strict=False):
-            accept = Accept(entry.key, entry.under(ballot).bearing(dict.fromkeys(entry.fences or (), fence)), NONE)
+            accept = Accept(entry.key, entry.under(ballot).with_fences(dict.fromkeys(entry.fences or (), fence)), NONE)
             for node_id in topology.replicas_of(entry.key):
                 shares[node_id].append(accept)
 

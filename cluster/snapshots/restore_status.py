@@ -27,7 +27,7 @@ class RestoreStatus:
 
     def __init__(self, parts: NodeServices) -> None:
         self._commits = parts.commits
-        self.state = int(parts.engine.facts.get(RESTORE_STATE, b"0"))
+        self.state = int(parts.engine.metadata.get(RESTORE_STATE, b"0"))
         """Twice the time at which that restore began, minus one while it is unfinished; 0 if there was none.
 
         The number only grows, so the higher of two states is the newer one."""
@@ -49,7 +49,7 @@ class RestoreStatus:
         was_unfinished = self.is_unfinished
         self.state = state
         self.is_unfinished = bool(state % 2)
-        self._commits.set_fact(RESTORE_STATE, str(state).encode())
+        self._commits.set_metadata(RESTORE_STATE, str(state).encode())
         if self.is_unfinished:
             log.warning("this node refuses requests for data", reason=UNFINISHED)
         elif was_unfinished:

@@ -138,7 +138,7 @@ def _record_of(key: bytes, pages: dict[int, CutPage], topology: Topology) -> Rec
         newest([one for one in records if one.weak and (not chosen or one.version > chosen.value_version)]) or chosen
     )
     for one in records:
-        chosen = chosen and chosen.bearing(one.fences)
+        chosen = chosen and chosen.with_fences(one.fences)
     return chosen
 
 

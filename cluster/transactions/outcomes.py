@@ -10,7 +10,7 @@ from msgspec import Struct
 from kvstore.cluster.model.intents import DECISIONS, Applied, TxnOutcome
 from kvstore.cluster.model.operations import Edit, Failed, Set
 from kvstore.cluster.model.requests import BadFence, NoDiskSpace, Overloaded, Unavailable, Unknown
-from kvstore.storage.keyspace import partition_of, with_suffix_in
+from kvstore.storage.keyspace import key_in_partition, partition_of
 
 
 class Once(Struct, frozen=True):
@@ -32,7 +32,7 @@ class Once(Struct, frozen=True):
 
 def in_partition_of(key: bytes, register: bytes, partitions: int) -> bytes:
     """Add a suffix to the register's name so that it has the same primary as the key, and both fail together."""
-    return with_suffix_in(register, partition_of(key, partitions), partitions)
+    return key_in_partition(register, partition_of(key, partitions), partitions)
 
 
 class TransactionRequest(Struct, frozen=True):

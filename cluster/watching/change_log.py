@@ -79,7 +79,7 @@ class ChangeLog:
 
     def _rank_of_nothing(self, key: bytes) -> int:
         """That of the tombstone which an absent key is given to bear a fence or an intent."""
-        return 2 * max(self._parts.watermarks.put_on(key, ReplicaState()).floor, OLDEST) + 1
+        return 2 * max(self._parts.watermarks.put_on(key, ReplicaState()).watermark, OLDEST) + 1
 
     async def answer(self, follow: Follow) -> PeerReply:
         """The notes that it asks for."""

@@ -49,4 +49,4 @@ class Settling:
         verdict = self._verdicts.get(intent.attempt.register)
         is_committed = verdict is not None and verdict.version_of(intent.attempt, entry.key) == intent.version
         record = intent.after if is_committed and intent.after is not None else intent.before
-        return Entry.of(entry.key, record.bearing(entry.fences))
+        return Entry.of(entry.key, record.with_fences(entry.fences))

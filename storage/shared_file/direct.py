@@ -34,8 +34,8 @@ from kvstore.storage.engine import StorageError
 from kvstore.storage.record import Record
 from kvstore.storage.shared_file import forks, schema
 from kvstore.storage.shared_file.filesystem_check import has_reliable_ctime
-from kvstore.storage.shared_file.rows import record_of
-from kvstore.storage.sqlite.rows import Row, text_of
+from kvstore.storage.shared_file.rows import decode_entry_row
+from kvstore.storage.sqlite.rows import SqlRow, decode_text
 from kvstore.storage.sqlite.writer import apply_settings
 
 READS_BEFORE_SNAPSHOT = 16
@@ -53,11 +53,11 @@ Stamp = tuple[int, int, int, int]
 """The device, inode, size and ctime in nanoseconds of a file."""
 
 
-class Declined(Exception):
+class DirectReadDeclined(Exception):
     """The entry cannot be read directly at this moment. Read it in an ordinary transaction."""
 
 
-class _Snapshot(NamedTuple):
+class _UnlockedSnapshot(NamedTuple):
     """A connection without locks, and the conditions under which its results are current."""
 
     connection: sqlite3.Connection
@@ -74,11 +74,11 @@ class DirectReader:
         self.guard = _thread.RLock()
         """Held while a connection is in use. It is a real lock even under gevent, because no holder ever yields."""
         self._locked: sqlite3.Connection | None = None
-        self._snapshot: _Snapshot | None = None
+        self._snapshot: _UnlockedSnapshot | None = None
         self._last_stamp: Stamp | None = None
         self._unchanged_reads = 0
         self._has_reliable_ctime = self._is_closed = False
-        forks.watch_over(self)
+        forks.register(self)
 
     def entry(self, key: bytes, identity: tuple[int, int] | None, may_queue: bool) -> Record | None:
         """Return the verified entry, or None if there is no row. Raises Declined.
@@ -88,17 +88,17 @@ class DirectReader:
         """
         try:
             if not self.guard.acquire(may_queue):  # inside the try block, so that Ctrl-C cannot leave the guard held
-                raise Declined
+                raise DirectReadDeclined
             rows = self._read_unlocked(key)
             if rows is None:
                 rows = self._read_locked(key, identity)
-            return record_of(rows[0]) if rows else None
+            return decode_entry_row(rows[0]) if rows else None
         except (sqlite3.Error, StorageError, OSError) as error:
             if type(error) is TimeoutError and error.errno is None:  # A signal handler has raised it.
                 raise
             if getattr(error, "sqlite_errorcode", None) != sqlite3.SQLITE_BUSY:
                 self._disconnect()
-            raise Declined from error
+            raise DirectReadDeclined from error
         finally:
             try:  # noqa: SIM105 - a signal handler could run inside suppress(), before the release
                 self.guard.release()
@@ -119,7 +119,7 @@ class DirectReader:
             forks.keep_unclosed(self._snapshot.connection)
         self._locked = self._snapshot = None
 
-    def _read_unlocked(self, key: bytes) -> list[Row] | None:
+    def _read_unlocked(self, key: bytes) -> list[SqlRow] | None:
         """Return the key's rows from the snapshot, or None if there is no snapshot that is still current."""
         if self._snapshot is None:
             return None
@@ -133,11 +133,11 @@ class DirectReader:
             return None
         return rows
 
-    def _read_locked(self, key: bytes, identity: tuple[int, int] | None) -> list[Row]:
+    def _read_locked(self, key: bytes, identity: tuple[int, int] | None) -> list[SqlRow]:
         stamp = _stamp_of(self._path)
         if self._is_closed or stamp[:2] != identity:
             self._disconnect()
-            raise Declined
+            raise DirectReadDeclined
         if self._locked is None:
             self._locked = self._connect("mode=ro")  # read-only, so that it never has to roll a hot journal back
             self._has_reliable_ctime = has_reliable_ctime(self._path)
@@ -147,7 +147,7 @@ class DirectReader:
         rows = self._locked.execute(schema.SELECT_ENTRY, (key,)).fetchall()
         # If another program has switched the file to a write-ahead log, commits no longer change the file itself.
         if clock_offset_ns is not None and self._locked.execute("PRAGMA journal_mode").fetchall() != [("wal",)]:
-            self._snapshot = _Snapshot(
+            self._snapshot = _UnlockedSnapshot(
                 self._connect("mode=ro&immutable=1"), stamp, clock_offset_ns - CLOCK_TOLERANCE_NS
             )
         return rows
@@ -167,7 +167,7 @@ class DirectReader:
         uri = f"{Path(self._path).as_uri()}?{options}"
         connection = sqlite3.connect(uri, uri=True, isolation_level=None, check_same_thread=False, timeout=0)
         try:
-            connection.text_factory = text_of
+            connection.text_factory = decode_text
             apply_settings(connection, schema.DIRECT_READ_SETTINGS)
         except BaseException:
             connection.close()

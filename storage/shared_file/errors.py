@@ -3,7 +3,7 @@
 StorageError
 ├── FileUnusable    not ours, of a newer schema, on a network, or its settings did not take: nothing was touched
 ├── FileBusy        other processes hold it: nothing was read or written, and it may be tried again
-├── EntryDamaged    a row or a page has changed on disk: nothing was written
+├── EntryCorrupt    a row or a page has changed on disk: nothing was written
 ├── FileFailed      the disk refused: nothing was written
 ├── DiskFull        no room: the transaction was undone
 └── CommitFailed    a commit failed half way: what it carried may or may not be there
@@ -22,7 +22,7 @@ class FileBusy(StorageError):
     """Other processes hold the file at this moment. Nothing was read or written."""
 
 
-class EntryDamaged(StorageError):
+class EntryCorrupt(StorageError):
     """What the file holds there has changed on disk. Nothing was written."""
 
 

@@ -19,25 +19,25 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TypeVar
 
-from kvstore.storage.engine import CommitFailed, DiskFull, FolderUnusable, StorageError
-from kvstore.storage.fsync import sync_path
+from kvstore.storage.engine import CommitFailed, DataDirectoryUnusable, OutOfDiskSpace, StorageError
+from kvstore.storage.fsync import sync_parent_directories
 from kvstore.storage.record import Record
 from kvstore.storage.shared_file import forks, schema
-from kvstore.storage.shared_file.direct import Declined, DirectReader
-from kvstore.storage.shared_file.errors import EntryDamaged, FileBusy, FileFailed, FileUnusable
-from kvstore.storage.shared_file.filesystem_check import network_of
+from kvstore.storage.shared_file.direct import DirectReadDeclined, DirectReader
+from kvstore.storage.shared_file.errors import EntryCorrupt, FileBusy, FileFailed, FileUnusable
+from kvstore.storage.shared_file.filesystem_check import network_file_system_of
 from kvstore.storage.shared_file.rows import file_checksum
-from kvstore.storage.shared_file.transaction import Reading, Writing
-from kvstore.storage.sqlite.rows import text_of
-from kvstore.storage.sqlite.writer import DAMAGE, apply_settings, pragma
+from kvstore.storage.shared_file.transaction import ReadTransaction, WriteTransaction
+from kvstore.storage.sqlite.rows import decode_text
+from kvstore.storage.sqlite.writer import MALFORMED_CODES, apply_settings, read_pragma
 
 T = TypeVar("T")
 
 _BUSY = (sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED)
-LOOKS_MAX = 40
-LOOK_AGAIN_S = 0.05
+IDENTIFY_ATTEMPTS_MAX = 40
+IDENTIFY_RETRY_S = 0.05
 """How often, and at which interval, a file is looked into that may be in the making: that takes some milliseconds."""
-_NOT_OURS = (sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_CANTOPEN, sqlite3.SQLITE_PERM, sqlite3.SQLITE_READONLY)
+_UNUSABLE = (sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_CANTOPEN, sqlite3.SQLITE_PERM, sqlite3.SQLITE_READONLY)
 
 
 class SharedFile:
@@ -52,9 +52,9 @@ class SharedFile:
         self._pid = os.getpid()
         self._identity: tuple[int, int] | None = None
         """Device and number of the file that was opened first."""
-        self._is_closed = self._is_lost = False
+        self._is_closed = self._was_replaced = False
         self._direct = DirectReader(self.path)
-        forks.watch_over(self)
+        forks.register(self)
 
     def read_direct(self, key: bytes, may_queue: bool) -> Record | None:
         """Return the entry without waiting for a transaction or another process. Raises Declined; then use read().
@@ -62,43 +62,43 @@ class SharedFile:
         may_queue: whether to wait for the direct read of another thread, which an event loop must not do.
         """
         if self._connection is None or self._pid != os.getpid():  # a transaction has to check the file first
-            raise Declined
+            raise DirectReadDeclined
         return self._direct.entry(key, self._identity, may_queue)
 
-    def read(self, work: Callable[[Reading], T]) -> T:
+    def read(self, work: Callable[[ReadTransaction], T]) -> T:
         """What the work makes of the file as it is at one moment.
 
-        Raises FileBusy, FileUnusable, FileFailed, EntryDamaged.
+        Raises FileBusy, FileUnusable, FileFailed, EntryCorrupt.
         """
-        with self._in_turn() as connection:
+        with self._locked_connection() as connection:
             connection.execute("BEGIN")
             try:
-                return work(Reading(connection))
+                return work(ReadTransaction(connection))
             finally:
-                _undo(connection)
+                _roll_back(connection)
 
-    def write(self, work: Callable[[Writing], T]) -> T:
+    def write(self, work: Callable[[WriteTransaction], T]) -> T:
         """What the work makes of the file while nobody else can change it; what it changed is on disk on return.
 
         The work is called once at most. What it raises undoes what it changed. Raises FileBusy, FileUnusable,
-        FileFailed, EntryDamaged and DiskFull, after which surely nothing is changed; and CommitFailed.
+        FileFailed, EntryCorrupt and OutOfDiskSpace, after which surely nothing is changed; and CommitFailed.
         """
-        with self._in_turn() as connection:
+        with self._locked_connection() as connection:
             connection.execute("BEGIN IMMEDIATE")
             try:
-                self._refuse_log(connection)
-                writing = Writing(connection)
-                result = work(writing)
-                if writing.is_dirty:
-                    writing.finish()
+                self._check_journal_mode(connection)
+                transaction = WriteTransaction(connection)
+                result = work(transaction)
+                if transaction.is_dirty:
+                    transaction.finish()
                     self._commit(connection)
             finally:
-                _undo(connection)
+                _roll_back(connection)
             return result
 
     def close(self) -> None:
         """Closes it, for good, when the transaction under way has ended. Idempotent."""
-        self._notice_fork()
+        self._reset_after_fork()
         self._direct.close()  # not under the guard: a fork takes both guards, in either order
         with self.guard:
             self._is_closed = True
@@ -113,7 +113,7 @@ class SharedFile:
 
     # ---------------------------------------------------------------------------------------------------------------
 
-    def _notice_fork(self) -> None:
+    def _reset_after_fork(self) -> None:
         """Start over after a fork that Python did not see. A thread that no longer exists may hold a guard."""
         if self._pid != os.getpid():
             self.guard = threading.RLock()
@@ -122,25 +122,25 @@ class SharedFile:
             self.forget_connection()
 
     @contextmanager
-    def _in_turn(self) -> Iterator[sqlite3.Connection]:
+    def _locked_connection(self) -> Iterator[sqlite3.Connection]:
         """The connection, for this thread alone; what SQLite says becomes what the caller is told."""
-        self._notice_fork()
+        self._reset_after_fork()
         with self.guard:
             try:
-                yield self._connected()
+                yield self._ensure_connected()
             except sqlite3.Error as error:
-                told = self._told(error)
-                if not isinstance(told, FileBusy | DiskFull):
+                translated = self._translate_error(error)
+                if not isinstance(translated, FileBusy | OutOfDiskSpace):
                     self._disconnect()  # whatever state it is in: the next one looks at the file anew
-                raise told from error
+                raise translated from error
 
-    def _connected(self) -> sqlite3.Connection:
+    def _ensure_connected(self) -> sqlite3.Connection:
         if self._is_closed:
             raise FileUnusable(f"{self.path} was closed; nothing was read or written")
         if self._identity is not None and _identity_of(self.path) != self._identity:
             self._disconnect()
-            self._is_lost = True  # for good: the number of a file that is gone is soon another's
-        if self._is_lost:
+            self._was_replaced = True  # for good: the number of a file that is gone is soon another's
+        if self._was_replaced:
             raise FileUnusable(
                 f"{self.path} was removed or replaced while it was in use; nothing was read or written. Close it in "
                 "every process, and open it again"
@@ -151,67 +151,69 @@ class SharedFile:
         return self._connection
 
     def _connect(self) -> sqlite3.Connection:
-        folder = os.path.dirname(self.path)
-        if not os.path.isdir(folder):
-            raise FileUnusable(f"the folder {folder} does not exist; make it, or choose another place for the file")
-        if (network := network_of(self.path)) is not None:
+        directory = os.path.dirname(self.path)
+        if not os.path.isdir(directory):
+            raise FileUnusable(f"the folder {directory} does not exist; make it, or choose another place for the file")
+        if (network := network_file_system_of(self.path)) is not None:
             raise FileUnusable(
                 f"{self.path} lies on a network file system ({network}), whose locks can't be relied on; nothing was "
                 "touched. Choose a local disk, or run a cluster"
             )
-        self._refuse_stranger()
+        self._reject_foreign_file()
         connection = sqlite3.connect(self.path, isolation_level=None, check_same_thread=False, timeout=0)
         try:
-            connection.text_factory = text_of
+            connection.text_factory = decode_text
             apply_settings(connection, schema.SETTINGS)
-            self._recognise_or_make(connection)
-        except FolderUnusable as refusal:
+            self._ensure_tables(connection)
+        except DataDirectoryUnusable as error:
             connection.close()
-            raise FileUnusable(f"{self.path} can't be used: {refusal}") from None
+            raise FileUnusable(f"{self.path} can't be used: {error}") from None
         except BaseException:
             connection.close()
             raise
         return connection
 
-    def _refuse_stranger(self) -> None:
+    def _reject_foreign_file(self) -> None:
         """Looks into the file without a lock and without any effect on it, not even on a write-ahead log beside it."""
         if not os.path.exists(self.path) or os.path.getsize(self.path) == 0:
             return
-        for look in range(1, LOOKS_MAX + 1):
+        for attempt in range(1, IDENTIFY_ATTEMPTS_MAX + 1):
             try:
-                self._look_into()
+                self._identify_without_lock()
             except FileUnusable:
                 # Without its lock, a file that is just being made looks like anything; but its journal is there.
-                if look == LOOKS_MAX or not os.path.exists(f"{self.path}-journal"):
+                if attempt == IDENTIFY_ATTEMPTS_MAX or not os.path.exists(f"{self.path}-journal"):
                     raise
-                time.sleep(LOOK_AGAIN_S)
+                time.sleep(IDENTIFY_RETRY_S)
             else:
                 return
 
-    def _look_into(self) -> None:
+    def _identify_without_lock(self) -> None:
         """Raises FileUnusable for what is not ours."""
         try:
             uri = f"{Path(self.path).as_uri()}?mode=ro&immutable=1"
-            looking = sqlite3.connect(uri, uri=True, isolation_level=None)
+            connection = sqlite3.connect(uri, uri=True, isolation_level=None)
             try:
-                if not self._recognise(looking):  # what it says may stand in a log; ours says it from its first page on
-                    raise self._stranger()
+                if not self._check_format(
+                    connection
+                ):  # what it says may stand in a log; ours says it from its first page on
+                    raise self._foreign_file_error()
             finally:
-                looking.close()
+                connection.close()
         except sqlite3.Error as error:
             raise FileUnusable(
                 f"{self.path} can't be used: {error}. It is no database of this program's, or damaged, or not to be "
                 "read by this user; nothing was touched"
             ) from error
 
-    def _recognise(self, connection: sqlite3.Connection) -> bool:
+    def _check_format(self, connection: sqlite3.Connection) -> bool:
         """Whether there is anything in the file. Raises FileUnusable where that is not ours."""
-        version, application = (pragma(connection, name) for name in ("user_version", "application_id"))
+        version, application = (read_pragma(connection, name) for name in ("user_version", "application_id"))
         tables = connection.execute("SELECT count(*) FROM sqlite_master").fetchone()[0]
         if not version and not application and not tables:
             return False
         if application != schema.APPLICATION_ID:
-            raise self._stranger()
+            raise self._foreign_file_error()
         if version > schema.SCHEMA_VERSION:
             raise FileUnusable(
                 f"{self.path} has schema version {version}, this program knows up to {schema.SCHEMA_VERSION}; nothing "
@@ -219,18 +221,18 @@ class SharedFile:
             )
         return True
 
-    def _stranger(self) -> FileUnusable:
+    def _foreign_file_error(self) -> FileUnusable:
         return FileUnusable(
             f"{self.path} is another program's database, or a node's; nothing was touched. Choose another file"
         )
 
-    def _recognise_or_make(self, connection: sqlite3.Connection) -> None:
+    def _ensure_tables(self, connection: sqlite3.Connection) -> None:
         """Makes the tables where there are none, in one transaction: a crash leaves all of it or an empty file."""
-        if self._recognise(connection):
+        if self._check_format(connection):
             return
         connection.execute("BEGIN IMMEDIATE")
         try:
-            if self._recognise(connection):  # another process was quicker
+            if self._check_format(connection):  # another process was quicker
                 return
             for table in schema.TABLES:
                 connection.execute(table)
@@ -239,10 +241,10 @@ class SharedFile:
             connection.execute(f"PRAGMA user_version = {schema.SCHEMA_VERSION}")
             connection.execute("COMMIT")
         finally:
-            _undo(connection)
-        sync_path(Path(self.path))
+            _roll_back(connection)
+        sync_parent_directories(Path(self.path))
 
-    def _refuse_log(self, connection: sqlite3.Connection) -> None:
+    def _check_journal_mode(self, connection: sqlite3.Connection) -> None:
         """Somebody may have set the file to a write-ahead log since it was opened, which lasts."""
         mode = connection.execute("PRAGMA journal_mode").fetchone()[0]
         if mode != schema.JOURNAL_MODE:
@@ -253,14 +255,14 @@ class SharedFile:
 
     def _commit(self, connection: sqlite3.Connection) -> None:
         """Nobody begins to read while a commit waits for readers, so those who read for moments don't hold it up."""
-        latest_s = time.monotonic() + schema.COMMIT_WAIT_S
+        deadline_s = time.monotonic() + schema.COMMIT_WAIT_S
         while True:
             try:
                 connection.execute("COMMIT")
                 return
             except sqlite3.Error as error:
                 # Busy: readers would not go; full: no room. Both are said before the journal ends, so it is undone.
-                code = _code(error)
+                code = _primary_code(error)
                 if code == sqlite3.SQLITE_FULL:
                     raise
                 if code not in _BUSY:
@@ -269,25 +271,25 @@ class SharedFile:
                         f"writing to {self.path} failed: {error}. What was being written may or may not be there, now "
                         "or after a crash; read before you write it again, and look after the disk"
                     ) from error
-                if time.monotonic() > latest_s:
+                if time.monotonic() > deadline_s:
                     raise FileBusy(
                         f"others read {self.path}, and nothing can be written to it until they are done: most likely "
                         "another program in one long transaction (a sqlite3 shell, DB Browser); nothing was written"
                     ) from error
 
-    def _told(self, error: sqlite3.Error) -> StorageError:
-        code = _code(error)
+    def _translate_error(self, error: sqlite3.Error) -> StorageError:
+        code = _primary_code(error)
         if code in _BUSY:
             return FileBusy(f"other processes hold {self.path}; nothing was read or written")
         if code == sqlite3.SQLITE_FULL:
-            return DiskFull(f"there is no room on the disk of {self.path}; nothing was written")
-        if code in _NOT_OURS:
+            return OutOfDiskSpace(f"there is no room on the disk of {self.path}; nothing was written")
+        if code in _UNUSABLE:
             return FileUnusable(
                 f"{self.path} can't be used: {error}; nothing was written. Check that it is a file of this program's, "
                 "and that this user may write it and its folder"
             )
-        if code in DAMAGE:
-            return EntryDamaged(
+        if code in MALFORMED_CODES:
+            return EntryCorrupt(
                 f"{self.path} has changed on disk so that SQLite can't make sense of it: {error}; nothing was written. "
                 "Restore it from a backup"
             )
@@ -303,20 +305,20 @@ class SharedFile:
 
 def _identity_of(path: str) -> tuple[int, int] | None:
     try:
-        about = os.stat(path)
+        status = os.stat(path)
     except OSError:
         return None
-    return about.st_dev, about.st_ino
+    return status.st_dev, status.st_ino
 
 
-def _undo(connection: sqlite3.Connection) -> None:
+def _roll_back(connection: sqlite3.Connection) -> None:
     """Ends the transaction, if there is one. Where that fails, whoever opens the file next plays the journal back."""
     with suppress(sqlite3.Error):
         if connection.in_transaction:
             connection.execute("ROLLBACK")
 
 
-def _code(error: sqlite3.Error) -> int:
+def _primary_code(error: sqlite3.Error) -> int:
     """SQLite's primary result code; 0 where it was Python's module that complained."""
     code: int = getattr(error, "sqlite_errorcode", 0)
     return code & 0xFF

@@ -19,12 +19,12 @@ _ESCAPE = re.compile(r"\\([0-7]{3})")
 _RELIABLE_CTIME = frozenset({"ext4", "xfs", "btrfs", "tmpfs", "overlay"})
 
 
-def network_of(path: str) -> str | None:
+def network_file_system_of(path: str) -> str | None:
     """The network file system that this file or folder lies on; None where it lies on none, as far as can be told."""
-    return network_in(_mounts(), os.path.realpath(path))
+    return network_file_system_in(_mounts(), os.path.realpath(path))
 
 
-def network_in(mounts: str, path: str) -> str | None:
+def network_file_system_in(mounts: str, path: str) -> str | None:
     """Look the path up in the text of /proc/self/mountinfo."""
     kind = _file_system_in(mounts, path)
     return kind if _NETWORK.fullmatch(kind) else None
@@ -47,7 +47,7 @@ def _file_system_in(mounts: str, path: str) -> str:
     best = ""
     kind = ""
     for line in mounts.splitlines():
-        mount, dash, about = line.partition(" - ")
+        mount, dash, details = line.partition(" - ")
         fields = mount.split(" ")
         if not dash or len(fields) < 5:
             continue
@@ -55,5 +55,5 @@ def _file_system_in(mounts: str, path: str) -> str:
         is_above = path == point or path.startswith(point.rstrip("/") + "/")
         if is_above and len(point) >= len(best):
             best = point
-            kind = about.split(" ")[0]
+            kind = details.split(" ")[0]
     return kind

@@ -29,15 +29,15 @@ class Forkable(Protocol):
 
 
 _open: weakref.WeakSet[Any] = weakref.WeakSet()
-_registry = RLock()
+_registry_lock = RLock()
 _held: list[Forkable] = []
 _inherited: list[sqlite3.Connection] = []
 
 
-def watch_over(one: Forkable) -> None:
+def register(holder: Forkable) -> None:
     """From now on forks wait for this one."""
-    with _registry:
-        _open.add(one)
+    with _registry_lock:
+        _open.add(holder)
 
 
 def keep_unclosed(connection: sqlite3.Connection) -> None:
@@ -45,27 +45,27 @@ def keep_unclosed(connection: sqlite3.Connection) -> None:
     _inherited.append(connection)
 
 
-def _before() -> None:
-    _registry.acquire()
+def _before_fork() -> None:
+    _registry_lock.acquire()
     _held[:] = sorted(_open, key=id)
-    for one in _held:
-        one.guard.acquire()
+    for holder in _held:
+        holder.guard.acquire()
 
 
-def _in_parent() -> None:
-    for one in reversed(_held):
-        one.guard.release()
+def _after_fork_in_parent() -> None:
+    for holder in reversed(_held):
+        holder.guard.release()
     _held.clear()
-    _registry.release()
+    _registry_lock.release()
 
 
-def _in_child() -> None:
-    for one in _held:
-        one.forget_connection()
-        one.guard.release()
+def _after_fork_in_child() -> None:
+    for holder in _held:
+        holder.forget_connection()
+        holder.guard.release()
     _held.clear()
-    _registry.release()
+    _registry_lock.release()
 
 
 if hasattr(os, "register_at_fork"):  # Windows does not fork
-    os.register_at_fork(before=_before, after_in_parent=_in_parent, after_in_child=_in_child)
+    os.register_at_fork(before=_before_fork, after_in_parent=_after_fork_in_parent, after_in_child=_after_fork_in_child)

@@ -16,7 +16,7 @@ from typing import Any, TypeVar
 from kvstore.storage.engine import CommitFailed
 from kvstore.storage.shared_file.errors import FileBusy
 from kvstore.storage.shared_file.file import SharedFile
-from kvstore.storage.shared_file.transaction import Writing
+from kvstore.storage.shared_file.transaction import WriteTransaction
 
 T = TypeVar("T")
 
@@ -25,10 +25,10 @@ GROUP_S_MAX = 0.05
 """A transaction takes no further writes after this time, because other processes are waiting for the file."""
 
 
-class _Write:
+class _QueuedWrite:
     """One queued write and the outcome of its last run."""
 
-    def __init__(self, work: Callable[[Writing], Any]) -> None:
+    def __init__(self, work: Callable[[WriteTransaction], Any]) -> None:
         self.work = work
         self.future: Future[Any] = Future()
         self.result: Any = None
@@ -49,15 +49,15 @@ class WriteQueue:
         """schedule: runs functions on one thread, in the order in which it gets them."""
         self._file = file
         self._schedule = schedule
-        self._waiting: deque[_Write] = deque()
+        self._waiting: deque[_QueuedWrite] = deque()
 
-    def submit(self, work: Callable[[Writing], T]) -> Future[T]:
+    def submit(self, work: Callable[[WriteTransaction], T]) -> Future[T]:
         """Queue a write. The future gets what SharedFile.write would return or raise for this work alone.
 
         The future can be cancelled until the work starts. The work runs again if its transaction was rolled back
         because of another write.
         """
-        write = _Write(work)
+        write = _QueuedWrite(work)
         self._waiting.append(write)
         try:
             self._schedule(lambda: self._lead(write))
@@ -66,18 +66,18 @@ class WriteQueue:
             raise
         return write.future
 
-    def _lead(self, write: _Write) -> None:
+    def _lead(self, write: _QueuedWrite) -> None:
         """Start transactions until this write is done. Usually it needs one, or an earlier one has included it."""
         while self._waiting and (not write.future.done() or self._waiting[0].future.cancelled()):
             if (first := self._take()) is not None:
                 self._commit_group([first])
 
-    def _take(self) -> _Write | None:
+    def _take(self) -> _QueuedWrite | None:
         """Remove the oldest write from the queue, and return it unless it was cancelled."""
         write = self._waiting.popleft()
         return write if write.future.set_running_or_notify_cancel() else None
 
-    def _commit_group(self, group: list[_Write]) -> None:
+    def _commit_group(self, group: list[_QueuedWrite]) -> None:
         try:
             self._file.write(lambda file: self._run_group(file, group))
         except BaseException as error:
@@ -86,7 +86,7 @@ class WriteQueue:
             for write in group:
                 write.deliver()
 
-    def _run_group(self, file: Writing, group: list[_Write]) -> None:
+    def _run_group(self, file: WriteTransaction, group: list[_QueuedWrite]) -> None:
         """Run the group's first write, then add waiting writes to the group and run them."""
         deadline_s = time.monotonic() + GROUP_S_MAX
         first = group[0]
@@ -97,7 +97,7 @@ class WriteQueue:
                 group.append(write)
                 write.result, write.error, write.has_changes = file.in_savepoint(write.work)
 
-    def _recover(self, group: list[_Write], error: BaseException) -> None:
+    def _recover(self, group: list[_QueuedWrite], error: BaseException) -> None:
         """Give each write of a failed transaction its own outcome.
 
         Any one write may have caused a full disk or met a damaged page, so each is repeated alone. After a failed
@@ -118,6 +118,6 @@ class WriteQueue:
                 continue
             try:
                 write.future.set_result(self._file.write(write.work))
-            except BaseException as own:
-                write.future.set_exception(own)
-                busy = own if isinstance(own, FileBusy) else None
+            except BaseException as write_error:
+                write.future.set_exception(write_error)
+                busy = write_error if isinstance(write_error, FileBusy) else None

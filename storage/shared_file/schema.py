@@ -11,7 +11,7 @@ goes with a value without being part of it: when leases were seen, and who waits
 
 from __future__ import annotations
 
-from kvstore.storage.sqlite.schema import SHARED_SETTINGS, Setting, upsert
+from kvstore.storage.sqlite.schema import SHARED_SETTINGS, PragmaSetting, upsert
 
 SCHEMA_VERSION = 1
 """Kept in PRAGMA user_version. A file of a newer one is refused: what it means is not known here."""
@@ -33,16 +33,20 @@ CACHE_KIB = 8 * 1024
 
 JOURNAL_MODE = "persist"
 
-_CACHE_SIZE = Setting("cache_size", -CACHE_KIB, "memory is bounded; negative is in KiB")
+_CACHE_SIZE = PragmaSetting("cache_size", -CACHE_KIB, "memory is bounded; negative is in KiB")
 
 SETTINGS = (
     *SHARED_SETTINGS,
-    Setting("busy_timeout", BUSY_MS, "wait a moment for another process rather than fail at once"),
-    Setting("locking_mode", "normal", "other processes take their turn between two transactions"),
-    Setting("journal_mode", JOURNAL_MODE, "a log is not safe for several writers before SQLite 3.51.3; see DESIGN.md"),
-    Setting("synchronous", 2, "FULL: the journal, the file and the journal's end are on disk before a commit returns"),
-    Setting("fullfsync", 1, "macOS: fsync alone leaves data in the drive's cache"),
-    Setting("journal_size_limit", JOURNAL_BYTES_MAX, "a journal that has grown shrinks again"),
+    PragmaSetting("busy_timeout", BUSY_MS, "wait a moment for another process rather than fail at once"),
+    PragmaSetting("locking_mode", "normal", "other processes take their turn between two transactions"),
+    PragmaSetting(
+        "journal_mode", JOURNAL_MODE, "a log is not safe for several writers before SQLite 3.51.3; see DESIGN.md"
+    ),
+    PragmaSetting(
+        "synchronous", 2, "FULL: the journal, the file and the journal's end are on disk before a commit returns"
+    ),
+    PragmaSetting("fullfsync", 1, "macOS: fsync alone leaves data in the drive's cache"),
+    PragmaSetting("journal_size_limit", JOURNAL_BYTES_MAX, "a journal that has grown shrinks again"),
     _CACHE_SIZE,
 )
 
@@ -95,7 +99,7 @@ SELECT_FILE = "SELECT last_version, checksum FROM file WHERE only_row = 1"
 UPDATE_FILE = "UPDATE file SET last_version = ?, checksum = ? WHERE only_row = 1"
 
 
-def is_ours(header: bytes) -> bool:
+def is_shared_file(header: bytes) -> bool:
     """By the first 100 bytes of a file, for who has not opened it."""
     return header.startswith(b"SQLite format 3") and int.from_bytes(header[68:72]) == APPLICATION_ID
 

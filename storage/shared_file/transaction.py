@@ -10,16 +10,16 @@ from typing import TypeVar
 from kvstore.storage.ballot import BALLOT_MAX, COUNTER_BITS, EPOCH_MS, NODE_ID_BITS
 from kvstore.storage.record import Record
 from kvstore.storage.shared_file import schema
-from kvstore.storage.shared_file.changes import Changes
-from kvstore.storage.shared_file.errors import EntryDamaged
+from kvstore.storage.shared_file.changes import FileChangeLog
+from kvstore.storage.shared_file.errors import EntryCorrupt
 from kvstore.storage.shared_file.rows import (
-    Cell,
-    Listed,
-    cell_of,
+    ListedEntry,
+    RegisterRow,
+    decode_entry_row,
+    decode_listed_entry,
+    decode_register_row,
     entry_row,
     file_checksum,
-    listed_of,
-    record_of,
     register_row,
 )
 
@@ -29,41 +29,41 @@ _MS_SHIFT = COUNTER_BITS + NODE_ID_BITS
 """A version is a ballot without a slot: milliseconds, and a counter below them."""
 
 
-class Reading:
+class ReadTransaction:
     """The file as it is at one moment."""
 
     def __init__(self, connection: sqlite3.Connection) -> None:
         self._connection = connection
 
     @cached_property
-    def changes(self) -> Changes:
+    def changes(self) -> FileChangeLog:
         """For those who watch."""
-        return Changes(self._connection)
+        return FileChangeLog(self._connection)
 
     def entry(self, key: bytes) -> Record | None:
-        """The entry with its value; None where there is no row. Raises EntryDamaged."""
+        """The entry with its value; None where there is no row. Raises EntryCorrupt."""
         row = self._connection.execute(schema.SELECT_ENTRY, (key,)).fetchone()
-        return None if row is None else record_of(row)
+        return None if row is None else decode_entry_row(row)
 
     def header(self, key: bytes) -> Record | None:
-        """The entry; b"" stands for a value, which is neither read nor verified. Raises EntryDamaged."""
+        """The entry; b"" stands for a value, which is neither read nor verified. Raises EntryCorrupt."""
         row = self._connection.execute(schema.SELECT_HEADER, (key,)).fetchone()
-        return None if row is None else record_of(row)
+        return None if row is None else decode_entry_row(row)
 
     def scan(
         self, first: bytes, bound: bytes | None, limit: int, values: bool, value_bytes_max: int
-    ) -> tuple[list[Listed], bool]:
+    ) -> tuple[list[ListedEntry], bool]:
         """Entries that have a value, from `first` up to `bound`, in byte order, and whether these are all.
 
-        At most `limit`, and no more than one past `value_bytes_max` bytes of values. Raises EntryDamaged: a listing
+        At most `limit`, and no more than one past `value_bytes_max` bytes of values. Raises EntryCorrupt: a listing
         never shows, nor skips, a bad row.
         """
-        found: list[Listed] = []
+        found: list[ListedEntry] = []
         size = 0
         for row in self._rows(first, bound, limit + 1, values):
             if len(found) == limit or (values and size >= value_bytes_max):
                 return found, False
-            found.append(listed_of(row))
+            found.append(decode_listed_entry(row))
             size += found[-1].size
         return found, True
 
@@ -80,21 +80,21 @@ class Reading:
         """Keys of entries whose time is over, the longest expired first."""
         return [key for (key,) in self._connection.execute(schema.EXPIRED, (now_ms, limit)).fetchall()]
 
-    def register(self, key: bytes) -> Cell:
-        """What the register holds; an empty cell where there is none. Raises EntryDamaged."""
+    def register(self, key: bytes) -> RegisterRow:
+        """What the register holds; an empty cell where there is none. Raises EntryCorrupt."""
         row = self._connection.execute(schema.SELECT_REGISTER, (key,)).fetchone()
-        return Cell() if row is None else cell_of(row)
+        return RegisterRow() if row is None else decode_register_row(row)
 
-    def registers(self, first: bytes, bound: bytes, limit: int) -> list[tuple[bytes, Cell]]:
-        """Registers from `first` up to `bound`, by key in byte order. Raises EntryDamaged."""
+    def registers(self, first: bytes, bound: bytes, limit: int) -> list[tuple[bytes, RegisterRow]]:
+        """Registers from `first` up to `bound`, by key in byte order. Raises EntryCorrupt."""
         rows = self._connection.execute(schema.SCAN_REGISTERS, (first, bound, limit)).fetchall()
-        return [(row[0], cell_of(row)) for row in rows]
+        return [(row[0], decode_register_row(row)) for row in rows]
 
     def last_version(self) -> int:
-        """The highest version that a committed write was given. Raises EntryDamaged."""
+        """The highest version that a committed write was given. Raises EntryCorrupt."""
         row = self._connection.execute(schema.SELECT_FILE).fetchone()
         if row is None or not isinstance(row[0], int) or file_checksum(row[0]) != row[1]:
-            raise EntryDamaged(
+            raise EntryCorrupt(
                 "the highest version that was given has changed on disk: its checksum does not match. No version can "
                 "be given that surely is new; restore the file, or copy what can be read of it into a new one"
             )
@@ -102,7 +102,7 @@ class Reading:
         return last
 
 
-class Writing(Reading):
+class WriteTransaction(ReadTransaction):
     """The file while nobody else can change it."""
 
     def __init__(self, connection: sqlite3.Connection) -> None:
@@ -123,23 +123,23 @@ class Writing(Reading):
     def put(self, key: bytes, record: Record) -> None:
         """Writes the entry; drops its row where nothing is to be remembered of it."""
         self.is_dirty = True
-        self.changes.note(key, record)
+        self.changes.record_write(key, record)
         if record.value is None and not record.fences:
             self._connection.execute(schema.DROP_ENTRY, (key,))
         else:
             self._connection.execute(schema.PUT_ENTRY, entry_row(key, record))
 
-    def put_register(self, key: bytes, cell: Cell) -> None:
+    def put_register(self, key: bytes, register: RegisterRow) -> None:
         """Writes the register."""
         self.is_dirty = True
-        self._connection.execute(schema.PUT_REGISTER, register_row(key, cell))
+        self._connection.execute(schema.PUT_REGISTER, register_row(key, register))
 
     def drop_register(self, key: bytes) -> None:
         """Forgets the register."""
         self.is_dirty = True
         self._connection.execute(schema.DROP_REGISTER, (key,))
 
-    def in_savepoint(self, work: Callable[[Writing], T]) -> tuple[T | None, Exception | None, bool]:
+    def in_savepoint(self, work: Callable[[WriteTransaction], T]) -> tuple[T | None, Exception | None, bool]:
         """Run work that may fail alone. Return its result, its error, and whether it changed anything.
 
         An error undoes only this work's changes. SQLite's own errors are raised instead of returned, because SQLite

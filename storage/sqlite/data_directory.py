@@ -15,32 +15,32 @@ from itertools import count
 from pathlib import Path
 from struct import Struct
 
-from kvstore.storage.engine import FolderLocked
-from kvstore.storage.fsync import sync_folder, sync_path
-from kvstore.storage.sqlite.log_inspection import damage_of_log, log_bytes
+from kvstore.storage.engine import DataDirectoryLocked
+from kvstore.storage.fsync import sync_directory, sync_parent_directories
+from kvstore.storage.sqlite.log_inspection import find_log_corruption, log_bytes
 
 DATABASE_NAME = "kvstore.db"
 LOCK_NAME = "lock"
 RESERVE_NAME = "reserve"
-CUT_LOG_NAME = "log-cut-short"
+LOG_TRUNCATED_MARKER = "log-cut-short"
 """Says why the log is known to be damaged, until that is a fact in the database."""
-CONDEMNED_NAME = "to-be-set-aside"
+CORRUPT_MARKER = "to-be-set-aside"
 """Says why the database is known to be damaged, until it is set aside.
 
 What is found damaged while a node starts is set aside at once. What a commit or the scrub meets later is set aside at
 the next start, for this note; until then the process that met it takes part in nothing, or has ended.
 """
 
-_PAGES = Struct("=II")
-_PAGES_AT = 16
+_PAGE_COUNTS = Struct("=II")
+_PAGE_COUNTS_OFFSET = 16
 """Of the log, and of the database with all that is in the log: where the log's index says so.
 https://sqlite.org/walformat.html#the_wal_index_header"""
 
-_PRIVATE_FOLDER = 0o700
+_PRIVATE_DIRECTORY = 0o700
 _PRIVATE_FILE = 0o600
 
 
-class DataFolder:
+class DataDirectory:
     """One folder on a local disk, for one process at a time."""
 
     def __init__(self, path: Path) -> None:
@@ -50,20 +50,20 @@ class DataFolder:
         self._log_index: int | None = None
         self._index_header: mmap.mmap | None = None
 
-    def take(self) -> None:
-        """Makes the folder if need be and locks it. Raises FolderLocked or OSError."""
+    def acquire(self) -> None:
+        """Makes the folder if need be and locks it. Raises DataDirectoryLocked or OSError."""
         import fcntl  # noqa: PLC0415 - the embedded file imports this module, and also runs on Windows
 
         _make_private(self.path)
         lock = os.open(self.path / LOCK_NAME, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, _PRIVATE_FILE)
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except OSError as refusal:
+        except OSError as error:
             holder = os.pread(lock, 20, 0).decode("ascii", "replace").strip()
             os.close(lock)
-            if refusal.errno not in (errno.EWOULDBLOCK, errno.EACCES):
+            if error.errno not in (errno.EWOULDBLOCK, errno.EACCES):
                 raise
-            raise FolderLocked(
+            raise DataDirectoryLocked(
                 f"process {holder or '(unknown)'} uses the data folder {self.path}; nothing was touched. "
                 "Stop that process, or give this node another folder"
             ) from None
@@ -77,70 +77,72 @@ class DataFolder:
         Its name is durable before anything is in it.
         """
         os.close(os.open(self.database, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, _PRIVATE_FILE))
-        sync_path(self.database)
+        sync_parent_directories(self.database)
 
     @property
     def log(self) -> Path:
         """The database's write-ahead log."""
         return self.path / f"{DATABASE_NAME}-wal"
 
-    def find_cut_log(self) -> str | None:
+    def detect_log_truncation(self) -> str | None:
         """Why SQLite will drop, or has dropped, commits from the log, if it does; None if not. Raises OSError.
 
         To be asked before SQLite opens the database, whose first write may overwrite the proof: so what is found is
         noted in a file of its own until `forget_cut_log`, however often the process dies meanwhile.
         """
-        if (noted := self._noted(CUT_LOG_NAME)) is not None:
-            return noted or "the write-ahead log was cut short by damage"
-        reason = damage_of_log(self.log.read_bytes()) if self.log.exists() else None
+        if (recorded := self._read_marker(LOG_TRUNCATED_MARKER)) is not None:
+            return recorded or "the write-ahead log was cut short by damage"
+        reason = find_log_corruption(self.log.read_bytes()) if self.log.exists() else None
         if reason is not None:
-            self._note(CUT_LOG_NAME, reason)
+            self._write_marker(LOG_TRUNCATED_MARKER, reason)
         return reason
 
-    def forget_cut_log(self) -> None:
+    def clear_log_truncation_marker(self) -> None:
         """The reason is kept elsewhere now."""
-        (self.path / CUT_LOG_NAME).unlink(missing_ok=True)
-        sync_folder(self.path)
+        (self.path / LOG_TRUNCATED_MARKER).unlink(missing_ok=True)
+        sync_directory(self.path)
 
-    def condemn(self, reason: str) -> None:
+    def mark_corrupt(self, reason: str) -> None:
         """Notes that the database can't be used any more: the next to open it is told so. Raises OSError."""
-        self._note(CONDEMNED_NAME, reason)
+        self._write_marker(CORRUPT_MARKER, reason)
 
     @property
-    def why_condemned(self) -> str | None:
+    def corruption_reason(self) -> str | None:
         """The reason that was noted, if any was. Raises OSError."""
-        return self._noted(CONDEMNED_NAME)
+        return self._read_marker(CORRUPT_MARKER)
 
-    def _noted(self, name: str) -> str | None:
-        note = self.path / name
-        return note.read_text(errors="replace") if note.exists() else None
+    def _read_marker(self, name: str) -> str | None:
+        marker = self.path / name
+        return marker.read_text(errors="replace") if marker.exists() else None
 
-    def _note(self, name: str, text: str) -> None:
+    def _write_marker(self, name: str, text: str) -> None:
         descriptor = os.open(self.path / name, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, _PRIVATE_FILE)
         try:
             os.write(descriptor, text.encode())
             os.fsync(descriptor)
         finally:
             os.close(descriptor)
-        sync_folder(self.path)
+        sync_directory(self.path)
 
     def set_aside(self) -> Path:
         """Renames the database and all that belongs to it, so that a new one can be made; the database's new name.
 
-        Raises FolderLocked or OSError. Nothing is deleted: what is in it may be the only copy of something.
+        Raises DataDirectoryLocked or OSError. Nothing is deleted: what is in it may be the only copy of something.
         """
-        self.take()
+        self.acquire()
         try:
-            if self.why_condemned is None:  # else half of it might be taken for a whole folder, if this is cut short
+            if (
+                self.corruption_reason is None
+            ):  # else half of it might be taken for a whole folder, if this is cut short
                 with contextlib.suppress(OSError):  # no room
-                    self.condemn("it is being set aside")
+                    self.mark_corrupt("it is being set aside")
             number = next(n for n in count(1) if not (self.path / f"{DATABASE_NAME}.damaged-{n}").exists())
             log = f"{DATABASE_NAME}-wal"
             log_index = f"{DATABASE_NAME}-shm"
-            for name in (DATABASE_NAME, log, log_index, CUT_LOG_NAME, CONDEMNED_NAME):
+            for name in (DATABASE_NAME, log, log_index, LOG_TRUNCATED_MARKER, CORRUPT_MARKER):
                 if (self.path / name).exists():
                     (self.path / name).rename(self.path / f"{name}.damaged-{number}")
-            sync_folder(self.path)
+            sync_directory(self.path)
         finally:
             self.release()
         return self.path / f"{DATABASE_NAME}.damaged-{number}"
@@ -153,25 +155,25 @@ class DataFolder:
         would drop the locks that SQLite holds on the file.
         """
         self._log_index = os.open(self.path / f"{DATABASE_NAME}-shm", os.O_RDWR | os.O_CLOEXEC)
-        there = os.fstat(self._log_index).st_size
+        current_size = os.fstat(self._log_index).st_size
         with contextlib.suppress(OSError):  # full already: reading goes on, and writing may
-            os.pwrite(self._log_index, bytes(max(0, size - there)), there)
+            os.pwrite(self._log_index, bytes(max(0, size - current_size)), current_size)
         if self._index_header is None:
             self._index_header = mmap.mmap(self._log_index, mmap.PAGESIZE, prot=mmap.PROT_READ)
 
     def pages_in_log(self) -> int:
         """Pages that the log holds; its file may be longer. 0 where nothing is open."""
-        return self._pages()[0]
+        return self._page_counts()[0]
 
     def bytes_to_grow(self, page_bytes: int) -> int:
         """By how much the database's file will have grown when the log has been copied into it."""
-        return max(0, self._pages()[1] * page_bytes - self.database.stat().st_size)
+        return max(0, self._page_counts()[1] * page_bytes - self.database.stat().st_size)
 
-    def _pages(self) -> tuple[int, int]:
+    def _page_counts(self) -> tuple[int, int]:
         """In memory that is shared with SQLite: a system call would lose the interpreter's lock."""
         if self._index_header is None:
             return 0, 0
-        log, database = _PAGES.unpack_from(self._index_header, _PAGES_AT)
+        log, database = _PAGE_COUNTS.unpack_from(self._index_header, _PAGE_COUNTS_OFFSET)
         return log, database
 
     def free_bytes(self) -> tuple[int, int]:
@@ -179,7 +181,7 @@ class DataFolder:
         disk = os.statvfs(self.path)
         return disk.f_bavail * disk.f_frsize, disk.f_blocks * disk.f_frsize
 
-    def cut_log_behind_its_end(self) -> None:
+    def trim_log_file(self) -> None:
         """What a crash left behind the log's end must not come to lie behind new commits, where it would look like
         damage. For a log that can't be emptied, because another program reads it.
         """
@@ -211,7 +213,7 @@ def _make_private(path: Path) -> None:
     A folder that holds anything is left as it is: it may be the system's, and the files in it are private anyway.
     """
     if not path.exists():
-        path.mkdir(_PRIVATE_FOLDER, parents=True, exist_ok=True)
+        path.mkdir(_PRIVATE_DIRECTORY, parents=True, exist_ok=True)
     elif not any(path.iterdir()):
         with contextlib.suppress(PermissionError):  # another user's, lent to us
-            path.chmod(_PRIVATE_FOLDER)
+            path.chmod(_PRIVATE_DIRECTORY)

@@ -12,38 +12,38 @@ from typing import TypeVar
 
 from kvstore.storage.ballot import NONE
 from kvstore.storage.engine import (
-    CUT_SHORT_FACT,
-    Batch,
-    CantMend,
+    LOG_TRUNCATED_METADATA,
     CommitFailed,
-    CommitMetDamage,
-    Damaged,
-    FolderDamaged,
-    FolderUnusable,
+    CommitHitCorruption,
+    CorruptState,
+    DataDirectoryCorrupt,
+    DataDirectoryUnusable,
     HintPage,
-    NotNow,
+    RepairFailed,
+    RetryableWriteError,
     RowPage,
     ScanEntry,
     ScanPage,
     ScrubPage,
+    StorageBatch,
     StorageError,
 )
 from kvstore.storage.record import Record, ReplicaState
-from kvstore.storage.sqlite.data_directory import DataFolder
+from kvstore.storage.sqlite.data_directory import DataDirectory
 from kvstore.storage.sqlite.journals.journal_slots import JournalSlots
-from kvstore.storage.sqlite.journals.state_journal import FOLD_AFTER_S, Plan, StateJournal
+from kvstore.storage.sqlite.journals.state_journal import FLUSH_AFTER_S, CommitPlan, StateJournal
 from kvstore.storage.sqlite.log_inspection import log_bytes
-from kvstore.storage.sqlite.reader import Reader
+from kvstore.storage.sqlite.reader import SqliteReader
 from kvstore.storage.sqlite.scrub import scrub_step
-from kvstore.storage.sqlite.thread import Then, Worker
-from kvstore.storage.sqlite.writer import Writer, is_malformed, statements_of
+from kvstore.storage.sqlite.thread import OnDone, WorkerThread
+from kvstore.storage.sqlite.writer import SqliteWriter, batch_statements, is_malformed
 
 T = TypeVar("T")
 
 IDLE_S = 0.02
 """Nothing was written for so long: there is time for other work."""
-PACE_MIN = 0.6
-PACE_MAX = 1.4
+JITTER_MIN = 0.6
+JITTER_MAX = 1.4
 """The replicas of a key have the same to write, and would all come to its rows, and to the checkpoint behind them, at
 the same moment. At paces of their own a majority goes on while one is at it: a tenth of a second, now and then."""
 PAGE_CACHE_BYTES_MAX = 32 * 1024 * 1024
@@ -56,7 +56,7 @@ class SqliteEngine:
 
     def __init__(
         self,
-        folder: Path,
+        directory: Path,
         *,
         page_cache_bytes_max: int = PAGE_CACHE_BYTES_MAX,
         on_failure: Callable[[BaseException], None] = lambda failure: None,
@@ -65,90 +65,90 @@ class SqliteEngine:
         write() is told by that. After either nothing is written any more.
         """
         self._on_failure = on_failure
-        self._folder = DataFolder(folder)
-        self._writer = Writer(self._folder, page_cache_bytes_max // 2)
+        self._directory = DataDirectory(directory)
+        self._writer = SqliteWriter(self._directory, page_cache_bytes_max // 2)
         self._reader_cache_bytes = page_cache_bytes_max // 2
         # The writer's thread. A whole transaction is one call: no other task's statement comes in between.
-        self._thread: Worker | None = None
-        self._reader: Reader | None = None
+        self._thread: WorkerThread | None = None
+        self._reader: SqliteReader | None = None
         self.incarnation = ""
         self.commit_sequence = 0
-        self.facts: dict[str, bytes] = {}
+        self.metadata: dict[str, bytes] = {}
         self.leaves: dict[int, int] = {}
         self._journal = StateJournal({}, 0, JournalSlots())
-        self._pace = 1.0
-        self._under_way: asyncio.Future[None] | None = None
+        self._jitter = 1.0
+        self._in_flight: asyncio.Future[None] | None = None
         """Done when the transaction that is being written is on disk, or undone."""
-        self._fold_timer: asyncio.TimerHandle | None = None
-        self._folding: asyncio.Task[None] | None = None
+        self._flush_timer: asyncio.TimerHandle | None = None
+        self._flush_task: asyncio.Task[None] | None = None
         self._failure: BaseException | None = None
         self._closing: asyncio.Task[None] | None = None
 
     @property
-    def leaves_are_lost(self) -> bool:
+    def leaves_are_corrupt(self) -> bool:
         """See Engine."""
-        return self._writer.leaf_sums.are_lost
+        return self._writer.leaf_sums.are_corrupt
 
     @property
-    def was_cut_short(self) -> str | None:
+    def log_truncation_reason(self) -> str | None:
         """See Engine."""
-        return self.facts.get(CUT_SHORT_FACT, b"").decode("utf-8", "replace") or None
+        return self.metadata.get(LOG_TRUNCATED_METADATA, b"").decode("utf-8", "replace") or None
 
     @staticmethod
-    def set_aside(folder: Path) -> Path:
-        """Renames a damaged database, so that an engine can make a new one; its new name. See DataFolder."""
-        return DataFolder(folder).set_aside()
+    def set_aside(directory: Path) -> Path:
+        """Renames a damaged database, so that an engine can make a new one; its new name. See DataDirectory."""
+        return DataDirectory(directory).set_aside()
 
     async def open(self) -> None:
         """See Engine."""
         assert self._thread is None, "an engine is opened once"
-        self._thread = Worker("kvstore-writer")
+        self._thread = WorkerThread("kvstore-writer")
         try:
             await self._in_thread(self._writer.open)
             self.incarnation = self._writer.incarnation
             self.commit_sequence = self._writer.commit_sequence
-            self.facts, self.leaves = dict(self._writer.facts), self._writer.leaf_sums.current()
-            self._pace = _pace_of(self.incarnation)
+            self.metadata, self.leaves = dict(self._writer.metadata), self._writer.leaf_sums.current()
+            self._jitter = _jitter_of(self.incarnation)
             self._journal = StateJournal(
-                self._writer.journalled, self._writer.last_entry, self._writer.journal_slots, self._pace
+                self._writer.journalled, self._writer.last_entry, self._writer.journal_slots, self._jitter
             )
             self._writer.journalled = {}
-            self._fold_in_time()
-            self._reader = await Reader.open(self._folder.database, self._reader_cache_bytes)
+            self._schedule_idle_flush()
+            self._reader = await SqliteReader.open(self._directory.database, self._reader_cache_bytes)
         except sqlite3.Error as error:
             await self.close()
-            kind = FolderDamaged if is_malformed(error) else FolderUnusable
-            raise kind(f"{self._folder.database} can't be read: {error}; nothing was touched") from error
+            error_type = DataDirectoryCorrupt if is_malformed(error) else DataDirectoryUnusable
+            raise error_type(f"{self._directory.database} can't be read: {error}; nothing was touched") from error
         except BaseException:
             await self.close()
             raise
 
-    async def write(self, batch: Batch) -> None:
+    async def write(self, batch: StorageBatch) -> None:
         """See Engine."""
         self._usable_reader()
-        while self._under_way is not None:  # the rows of what is journalled
-            await asyncio.shield(self._under_way)
+        while self._in_flight is not None:  # the rows of what is journalled
+            await asyncio.shield(self._in_flight)
             self._usable_reader()
         await self._transact(batch)
 
-    async def _transact(self, batch: Batch) -> None:
+    async def _transact(self, batch: StorageBatch) -> None:
         """One transaction; none other is under way."""
         plan = self._journal.plan(batch, self.commit_sequence + 1)
-        commit = partial(self._writer.commit, statements_of(batch, plan), batch, plan)
-        self._under_way = asyncio.get_running_loop().create_future()
+        commit = partial(self._writer.commit, batch_statements(batch, plan), batch, plan)
+        self._in_flight = asyncio.get_running_loop().create_future()
         assert self._thread is not None
-        await self._thread.do(commit, partial(self._committed, batch, plan))
+        await self._thread.submit(commit, partial(self._on_commit_finished, batch, plan))
 
-    async def load(self, keys: Sequence[bytes]) -> dict[bytes, ReplicaState | Damaged]:
+    async def load(self, keys: Sequence[bytes]) -> dict[bytes, ReplicaState | CorruptState]:
         """See Engine."""
         reader = self._usable_reader()
         if not len(self._journal):
             return await reader.load(keys)
-        found: dict[bytes, ReplicaState | Damaged] = {}
+        found: dict[bytes, ReplicaState | CorruptState] = {}
         for key in keys:
             state = self._journal.get(key)
             if state is not None:
-                found[key] = state if state.floor == NONE else ReplicaState(state.promised, state.record)
+                found[key] = state if state.watermark == NONE else ReplicaState(state.promised, state.record)
         rest = [key for key in keys if key not in found]
         return found | await reader.load(rest) if rest else found
 
@@ -161,57 +161,57 @@ class SqliteEngine:
             if (state := self._journal.get(key)) is None:
                 rest.append(key)
             elif state.record is not None:
-                entries.append(ScanEntry.of(key, state.record, values=False))
+                entries.append(ScanEntry.from_record(key, state.record, values=False))
         return entries + await reader.describe(rest)
 
-    async def fold(self) -> None:
+    async def flush_journal(self) -> None:
         """Writes the rows of all that is journalled by now, for those who look at the table. Raises like write()."""
-        await self._fold(self._write_rows)
+        await self._flush_with(self._write_rows)
 
-    async def _write_rows(self, batch: Batch) -> None:
+    async def _write_rows(self, batch: StorageBatch) -> None:
         try:
             await self.write(batch)
         except CommitFailed as failure:
             self._on_failure(failure)
             raise
 
-    async def _fold(self, write: Callable[[Batch], Awaitable[None]]) -> None:
+    async def _flush_with(self, write: Callable[[StorageBatch], Awaitable[None]]) -> None:
         for _ in range(2):  # what is being folded, and what has come since that began
-            self._journal.fold()
-            while self._journal.is_folding:
-                await write(Batch())
+            self._journal.request_flush()
+            while self._journal.is_flushing:
+                await write(StorageBatch())
 
     async def scan(
         self, prefix: bytes, after: bytes | None, limit: int, values: bool, value_bytes_max: int
     ) -> ScanPage:
         """See Engine. While nothing can be written, what has no row yet is taken from the journal."""
-        if not self._journal.is_tight:
-            with contextlib.suppress(NotNow):
-                await self.fold()
-        journalled = self._journal.all() if self._journal.is_tight else {}
+        if not self._journal.is_write_blocked:
+            with contextlib.suppress(RetryableWriteError):
+                await self.flush_journal()
+        journalled = self._journal.all() if self._journal.is_write_blocked else {}
         page = await self._usable_reader().scan(prefix, after, limit, values, value_bytes_max)
-        belonging = {key: state for key, state in journalled.items() if key.startswith(prefix) and key > (after or b"")}
-        return _with_newer(page, belonging, limit, values) if belonging else page
+        matching = {key: state for key, state in journalled.items() if key.startswith(prefix) and key > (after or b"")}
+        return _overlay_journal(page, matching, limit, values) if matching else page
 
-    async def kept_aside(self) -> dict[tuple[bytes, int], Record]:
+    async def displaced_writes(self) -> dict[tuple[bytes, int], Record]:
         """See Engine."""
-        return await self._usable_reader().kept_aside()
+        return await self._usable_reader().displaced_writes()
 
     async def keys(self, after: bytes, limit: int) -> list[bytes]:
         """See Engine."""
         if not after:
-            await self.fold()
+            await self.flush_journal()
         return await self._usable_reader().keys(after, limit)
 
-    async def rows(self, first: int, behind: int, after: tuple[int, bytes] | None, limit: int) -> RowPage:
+    async def rows(self, start: int, end: int, after: tuple[int, bytes] | None, limit: int) -> RowPage:
         """See Engine."""
-        await self.fold()
-        return await self._usable_reader().rows(first, behind, after, limit)
+        await self.flush_journal()
+        return await self._usable_reader().rows(start, end, after, limit)
 
-    async def weigh(self, first: int, behind: int) -> tuple[int, int]:
+    async def estimate_size(self, start: int, end: int) -> tuple[int, int]:
         """See Engine."""
-        await self.fold()
-        return await self._usable_reader().weigh(first, behind)
+        await self.flush_journal()
+        return await self._usable_reader().estimate_size(start, end)
 
     async def expiring(
         self, prefix: bytes, after: bytes, from_ms: int, until_ms: int, limit: int
@@ -228,13 +228,13 @@ class SqliteEngine:
         rows = await self._usable_reader().expiring(prefix, after, from_ms, until_ms, limit)
         return sorted(dict(rows + journalled).items())[:limit]
 
-    async def purgeable(self, first: int, behind: int, ballot_max: int, expired_before_ms: int) -> list[bytes]:
+    async def purgeable(self, start: int, end: int, ballot_max: int, expired_before_ms: int) -> list[bytes]:
         """See Engine. What is journalled is nearly always too young for it, and most ranges have nothing."""
         may_be_journalled = self._journal.may_promise_up_to(ballot_max)  # before the table: it may move there meanwhile
-        found = await self._usable_reader().purgeable(first, behind, ballot_max, expired_before_ms)
+        found = await self._usable_reader().purgeable(start, end, ballot_max, expired_before_ms)
         if found or may_be_journalled:
-            await self.fold()
-            found = await self._usable_reader().purgeable(first, behind, ballot_max, expired_before_ms)
+            await self.flush_journal()
+            found = await self._usable_reader().purgeable(start, end, ballot_max, expired_before_ms)
         return found
 
     async def hints(self, after: int, limit: int, value_bytes_max: int) -> HintPage:
@@ -244,40 +244,40 @@ class SqliteEngine:
     async def scrub(self, after: int, limit: int) -> ScrubPage:
         """See Engine. The rows of the journal are written once a sweep, or where they may be those that rotted."""
         if after == 0:
-            await self.fold()
-        page = await scrub_step(self._usable_reader().sweep, after, limit)
-        if page.rotten:
-            await self.fold()
-            page = await scrub_step(self._usable_reader().sweep, after, limit)
+            await self.flush_journal()
+        page = await scrub_step(self._usable_reader().fetch_uncached, after, limit)
+        if page.corrupt:
+            await self.flush_journal()
+            page = await scrub_step(self._usable_reader().fetch_uncached, after, limit)
         return page
 
-    async def mend(self, rows: Sequence[int]) -> None:
+    async def repair_rows(self, rows: Sequence[int]) -> None:
         """See Engine."""
-        await self.fold()
+        await self.flush_journal()
         self._usable_reader()
-        await self._in_thread(partial(self._writer.mend, rows), self._mended)
+        await self._in_thread(partial(self._writer.repair_rows, rows), self._on_repair_finished)
 
-    async def pack(self, left: range | None, limit: int) -> range:
+    async def compact(self, remaining: range | None, limit: int) -> range:
         """See Engine."""
         self._usable_reader()
-        return await self._in_thread(partial(self._writer.pack, left, limit), self._note_failure)
+        return await self._in_thread(partial(self._writer.compact, remaining, limit), self._record_failure)
 
     async def reclaim(self, bytes_max: int) -> int:
         """See Engine."""
         self._usable_reader()
-        return await self._in_thread(partial(self._writer.reclaim, bytes_max), self._note_failure)
+        return await self._in_thread(partial(self._writer.reclaim, bytes_max), self._record_failure)
 
     def free_bytes(self) -> tuple[int, int]:
         """See Engine."""
-        return self._folder.free_bytes()
+        return self._directory.free_bytes()
 
     def log_bytes(self) -> int:
         """See Engine."""
-        return log_bytes(self._folder.pages_in_log())
+        return log_bytes(self._directory.pages_in_log())
 
-    def condemn(self, reason: str) -> None:
+    def mark_corrupt(self, reason: str) -> None:
         """See Engine."""
-        self._folder.condemn(reason)
+        self._directory.mark_corrupt(reason)
 
     async def close(self) -> None:
         """See Engine. Readers go first, so that the writer is the last connection: it alone may checkpoint."""
@@ -288,86 +288,86 @@ class SqliteEngine:
     async def _close(self) -> None:
         if self._thread is None:
             return
-        if self._fold_timer is not None:
-            self._fold_timer.cancel()
-        if self._under_way is not None:
-            await self._under_way
+        if self._flush_timer is not None:
+            self._flush_timer.cancel()
+        if self._in_flight is not None:
+            await self._in_flight
         if self._reader is not None and self._failure is None:
             with contextlib.suppress(StorageError):  # then the next start finds it in the journal
-                await self._fold(self._transact)
+                await self._flush_with(self._transact)
         if self._reader is not None:
             await self._reader.close()
         try:
             await self._in_thread(self._writer.close)
         finally:
-            self._thread.end()
+            self._thread.stop()
 
-    def _usable_reader(self) -> Reader:
+    def _usable_reader(self) -> SqliteReader:
         if self._failure is not None:
-            kind = CommitMetDamage if isinstance(self._failure, CommitMetDamage) else CommitFailed
-            failed = f"this engine refuses everything since a commit failed: {self._failure}"
-            raise kind(failed) from self._failure
+            error_type = CommitHitCorruption if isinstance(self._failure, CommitHitCorruption) else CommitFailed
+            message = f"this engine refuses everything since a commit failed: {self._failure}"
+            raise error_type(message) from self._failure
         if self._reader is None or self._closing is not None:
-            raise StorageError(f"the data folder {self._folder.path} is not open; nothing was read or written")
+            raise StorageError(f"the data folder {self._directory.path} is not open; nothing was read or written")
         return self._reader
 
-    def _committed(self, batch: Batch, plan: Plan, outcome: int | BaseException) -> None:
-        self._note_failure(outcome)
-        under_way = self._under_way
-        self._under_way = None
-        if under_way is not None:
-            under_way.set_result(None)
+    def _on_commit_finished(self, batch: StorageBatch, plan: CommitPlan, outcome: int | BaseException) -> None:
+        self._record_failure(outcome)
+        in_flight = self._in_flight
+        self._in_flight = None
+        if in_flight is not None:
+            in_flight.set_result(None)
         if isinstance(outcome, int):
             self.commit_sequence = outcome
-            self.facts.update(batch.facts)
-            self._journal.done(plan)
-            self._fold_in_time()
-        elif isinstance(outcome, NotNow):
-            self._journal.undone(plan)
+            self.metadata.update(batch.metadata)
+            self._journal.on_committed(plan)
+            self._schedule_idle_flush()
+        elif isinstance(outcome, RetryableWriteError):
+            self._journal.on_rolled_back(plan)
 
-    def _fold_in_time(self) -> None:
-        if self._fold_timer is None and self._closing is None and not self._journal.is_empty:
-            after_s = FOLD_AFTER_S * self._pace
+    def _schedule_idle_flush(self) -> None:
+        if self._flush_timer is None and self._closing is None and not self._journal.is_empty:
+            after_s = FLUSH_AFTER_S * self._jitter
             last = self._journal.last
-            self._fold_timer = asyncio.get_running_loop().call_later(after_s, self._fold_if_quiet, last)
+            self._flush_timer = asyncio.get_running_loop().call_later(after_s, self._flush_if_idle, last)
 
-    def _fold_if_quiet(self, last: int) -> None:
-        self._fold_timer = None
+    def _flush_if_idle(self, last: int) -> None:
+        self._flush_timer = None
         if self._journal.last != last:
-            self._fold_in_time()
+            self._schedule_idle_flush()
         elif self._closing is None and self._failure is None:
-            self._folding = asyncio.get_running_loop().create_task(self._fold_quietly())
+            self._flush_task = asyncio.get_running_loop().create_task(self._flush_in_background())
 
-    async def _fold_quietly(self) -> None:
+    async def _flush_in_background(self) -> None:
         """Transactions that are written anyway take the rows along; where none come, it makes some of its own.
 
         A full disk leaves the journal as it is.
         """
-        self._journal.fold()
+        self._journal.request_flush()
         with contextlib.suppress(StorageError):
-            while self._journal.is_folding:
+            while self._journal.is_flushing:
                 before = self.commit_sequence
                 await asyncio.sleep(IDLE_S)
                 if self.commit_sequence == before:
-                    await self._write_rows(Batch())
+                    await self._write_rows(StorageBatch())
 
-    def _mended(self, outcome: int | BaseException) -> None:
-        self._note_failure(outcome)
+    def _on_repair_finished(self, outcome: int | BaseException) -> None:
+        self._record_failure(outcome)
         if isinstance(outcome, int):
             self.commit_sequence = outcome
 
-    def _note_failure(self, outcome: object) -> None:
+    def _record_failure(self, outcome: object) -> None:
         """After any failure but those that changed nothing, this engine refuses everything."""
-        if isinstance(outcome, BaseException) and not isinstance(outcome, (NotNow, CantMend)):
+        if isinstance(outcome, BaseException) and not isinstance(outcome, (RetryableWriteError, RepairFailed)):
             self._failure = outcome
 
-    async def _in_thread(self, work: Callable[[], T], then: Then[T] | None = None) -> T:
+    async def _in_thread(self, work: Callable[[], T], on_done: OnDone[T] | None = None) -> T:
         """In the writer's thread; see Worker.do."""
         assert self._thread is not None
-        return await self._thread.do(work, then)
+        return await self._thread.submit(work, on_done)
 
 
-def _with_newer(page: ScanPage, states: Mapping[bytes, ReplicaState], limit: int, values: bool) -> ScanPage:
+def _overlay_journal(page: ScanPage, states: Mapping[bytes, ReplicaState], limit: int, values: bool) -> ScanPage:
     """The page with those of the states that are newer than what is there, as far as it goes."""
     entries = {entry.key: entry for entry in page.entries}
     last = None if page.complete else page.entries[-1].key
@@ -375,11 +375,11 @@ def _with_newer(page: ScanPage, states: Mapping[bytes, ReplicaState], limit: int
         if state.record is None or (last is not None and key > last):
             continue
         if key not in entries or entries[key].record.ballot < state.record.ballot:
-            entries[key] = ScanEntry.of(key, state.record, values)
+            entries[key] = ScanEntry.from_record(key, state.record, values)
     found = [entries[key] for key in sorted(entries)]
     return ScanPage(found[:limit], page.complete and len(found) <= limit)
 
 
-def _pace_of(incarnation: str) -> float:
-    """This folder's own, of all that is done once in a while: PACE_MIN to PACE_MAX."""
-    return PACE_MIN + (PACE_MAX - PACE_MIN) * int(incarnation[:4], 16) / 0xFFFF
+def _jitter_of(incarnation: str) -> float:
+    """This folder's own, of all that is done once in a while: JITTER_MIN to JITTER_MAX."""
+    return JITTER_MIN + (JITTER_MAX - JITTER_MIN) * int(incarnation[:4], 16) / 0xFFFF

@@ -20,11 +20,11 @@ TRIES_MAX = 64
 """Each has an even chance."""
 
 
-def slight_promises(
+def in_place_promise_statements(
     connection: sqlite3.Connection, states: Iterable[tuple[bytes, ReplicaState]]
 ) -> dict[bytes, schema.Statement]:
     """What takes the place of whole rows, by key: of those states that are a new promise for a large value."""
-    found = ((key, _slight(connection, key, state)) for key, state in states if _is_large(state))
+    found = ((key, _in_place_statement(connection, key, state)) for key, state in states if _is_large(state))
     return {key: statement for key, statement in found if statement is not None}
 
 
@@ -32,13 +32,13 @@ def _is_large(state: ReplicaState) -> bool:
     return state.record is not None and len(state.record.value or b"") >= VALUE_BYTES_MIN
 
 
-def _slight(connection: sqlite3.Connection, key: bytes, state: ReplicaState) -> schema.Statement | None:
-    before = connection.execute(schema.SELECT_PROMISE, (key,)).fetchone()
-    if before is None or before[1] != _checksum(key, before[0], state):  # more than the promise is new
+def _in_place_statement(connection: sqlite3.Connection, key: bytes, state: ReplicaState) -> schema.Statement | None:
+    stored = connection.execute(schema.SELECT_PROMISE, (key,)).fetchone()
+    if stored is None or stored[1] != _checksum(key, stored[0], state):  # more than the promise is new
         return None
     for promised in range(state.promised, state.promised + TRIES_MAX):
         checksum = _checksum(key, promised, state)
-        if (_width(promised), _width(checksum)) == (_width(before[0]), _width(before[1])):
+        if (_stored_width(promised), _stored_width(checksum)) == (_stored_width(stored[0]), _stored_width(stored[1])):
             return schema.RAISE_PROMISE, (promised, checksum, key)
     return None
 
@@ -48,6 +48,6 @@ def _checksum(key: bytes, promised: int, state: ReplicaState) -> int:
     return checksum
 
 
-def _width(number: int) -> int:
+def _stored_width(number: int) -> int:
     """Bytes that SQLite stores it in: https://sqlite.org/fileformat2.html#record_format"""
     return next((width for width in (1, 2, 3, 4, 6) if number < 1 << 8 * width - 1), 8) if number > 1 else 0

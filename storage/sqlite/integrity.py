@@ -19,7 +19,7 @@ _ABSENT = -1
 _HEADER = Struct("<10q")
 _HINT = Struct("<4q")
 _LENGTH = Struct("<q")
-_SEAL = Struct("<I")
+_TRAILER = Struct("<I")
 
 
 def value_checksum(value: bytes | None) -> int:
@@ -55,20 +55,20 @@ def header_checksum(
     return crc32(b"".join((numbers, key, content_type, fences or b"")))
 
 
-def sealed(key: bytes, content: bytes) -> bytes:
+def append_checksum(key: bytes, content: bytes) -> bytes:
     """Return `content` followed by a checksum of it and of the key, for a column that the row's checksums leave out."""
-    return content + _SEAL.pack(crc32(content, crc32(key)))
+    return content + _TRAILER.pack(crc32(content, crc32(key)))
 
 
-def unsealed(key: bytes, column: bytes) -> bytes | None:
+def strip_checksum(key: bytes, column: bytes) -> bytes | None:
     """Return the content that sealed() was given, or None if the checksum does not match."""
-    content = column[: -_SEAL.size]
-    return content if sealed(key, content) == column else None
+    content = column[: -_TRAILER.size]
+    return content if append_checksum(key, content) == column else None
 
 
-def hint_checksum(number: int, targets: bytes, sole: int, checksum_of_record: int) -> int:
+def hint_checksum(number: int, targets: bytes, is_only_copy: int, checksum_of_record: int) -> int:
     """The checksum of what a hint says beside its record, and of its record's checksum."""
-    return crc32(targets, crc32(_HINT.pack(number, sole, len(targets), checksum_of_record)))
+    return crc32(targets, crc32(_HINT.pack(number, is_only_copy, len(targets), checksum_of_record)))
 
 
 def blob_checksum(number: int, content: bytes) -> int:
@@ -76,18 +76,18 @@ def blob_checksum(number: int, content: bytes) -> int:
     return crc32(content, crc32(_LENGTH.pack(number)))
 
 
-def fact_checksum(name: str, value: bytes) -> int:
+def metadata_checksum(name: str, value: bytes) -> int:
     """The checksum of a named fact."""
     encoded = name.encode()
     return crc32(b"".join((_LENGTH.pack(len(encoded)), encoded, value)))
 
 
-def folder_checksum(incarnation: str, commit_sequence: int) -> int:
+def directory_checksum(incarnation: str, commit_sequence: int) -> int:
     """The checksum of what a folder says about itself."""
     return crc32(_LENGTH.pack(commit_sequence) + incarnation.encode())
 
 
-def is_sound(checksum_of: Callable[[Any, Any], int], row: tuple[Any, Any, Any]) -> bool:
+def matches_checksum(checksum_of: Callable[[Any, Any], int], row: tuple[Any, Any, Any]) -> bool:
     """Whether a row of two columns and their checksum is as it was written, types included."""
     try:
         return bool(checksum_of(row[0], row[1]) == row[2])

@@ -65,7 +65,7 @@ _SEARCHES_MAX = 16
 Checksum = tuple[int, int]
 
 
-class _Header(NamedTuple):
+class _LogHeader(NamedTuple):
     is_big_endian: bool
     """How the words under the checksums are read."""
     page_bytes: int
@@ -73,26 +73,26 @@ class _Header(NamedTuple):
     checksum: Checksum
 
 
-class _Condition(Enum):
-    SOUND = "sound"
-    MENDED = "mended"
+class _FrameStatus(Enum):
+    VALID = "sound"
+    ONE_BIT_FLIPPED = "mended"
     """One flipped bit explains it; what it said is known."""
     LOST = "lost"
 
 
-class _Frame(NamedTuple):
-    condition: _Condition
-    is_own: bool
+class _LogFrame(NamedTuple):
+    status: _FrameStatus
+    has_log_salts: bool
     """Whether it bears the salts of the log."""
     is_commit: bool
     """Whether a transaction ends with it: as it was where that is known, else as it says."""
-    what: str
+    problem: str
     """What is wrong with it."""
 
     @property
-    def is_known(self) -> bool:
+    def is_verified(self) -> bool:
         """Whether it is certain that it was written to this log, behind the frame before it."""
-        return self.condition is not _Condition.LOST
+        return self.status is not _FrameStatus.LOST
 
 
 def log_bytes(pages: int, page_bytes: int = _PAGE_BYTES_USUAL) -> int:
@@ -100,7 +100,7 @@ def log_bytes(pages: int, page_bytes: int = _PAGE_BYTES_USUAL) -> int:
     return _HEADER_BYTES + pages * (_FRAME_BYTES + page_bytes) if pages else 0
 
 
-def damage_of_log(log: bytes) -> str | None:
+def find_log_corruption(log: bytes) -> str | None:
     """Why SQLite will drop commits of this log that had been synced, as a sentence; None when it drops none.
 
     To be asked before SQLite opens the log: it may overwrite the proof with its first write. Takes some 50 ms for a
@@ -108,22 +108,22 @@ def damage_of_log(log: bytes) -> str | None:
     """
     if len(log) < _HEADER_BYTES + _FRAME_BYTES:
         return None
-    header = _header_of(log[:_HEADER_BYTES])
+    header = _parse_header(log[:_HEADER_BYTES])
     if header is not None:
-        return _damage_of_frames(list(_frames_of(log, header)))
+        return _find_frame_corruption(list(_parse_frames(log, header)))
     for header in _headers_to_try(log):
-        lost = sum(frame.is_commit and frame.is_known for frame in _frames_of(log, header))
+        lost = sum(frame.is_commit and frame.is_verified for frame in _parse_frames(log, header))
         if lost:
-            return _reason("its header has changed on disk", lost)
+            return _format_reason("its header has changed on disk", lost)
     return None
 
 
 def may_hold_commits(log: bytes) -> bool:
     """Whether SQLite looks for any in it."""
-    return len(log) > _HEADER_BYTES and _header_of(log[:_HEADER_BYTES]) is not None
+    return len(log) > _HEADER_BYTES and _parse_header(log[:_HEADER_BYTES]) is not None
 
 
-def frames_missing(log: bytes, index: bytes) -> int:
+def count_missing_frames(log: bytes, index: bytes) -> int:
     """How many committed frames the log has lost at its end, by the index that a killed process left beside it.
 
     index: its first INDEX_HEADER.size bytes. It is never synced, so it counts only where it is whole and of this log.
@@ -137,62 +137,63 @@ def frames_missing(log: bytes, index: bytes) -> int:
     return max(0, int(frames) - max(0, len(log) - _HEADER_BYTES) // (_FRAME_BYTES + _PAGE_BYTES_USUAL))
 
 
-def _damage_of_frames(frames: Sequence[_Frame]) -> str | None:
-    first = next((place for place, frame in enumerate(frames) if frame.condition is not _Condition.SOUND), None)
-    if first is None or not (_is_proof_behind(frames[first:]) or _is_last_transaction_whole(frames[first:])):
+def _find_frame_corruption(frames: Sequence[_LogFrame]) -> str | None:
+    first = next((position for position, frame in enumerate(frames) if frame.status is not _FrameStatus.VALID), None)
+    if first is None or not (_has_frame_after_commit(frames[first:]) or _is_last_transaction_whole(frames[first:])):
         return None
-    lost = sum(frame.is_commit and (frame.is_known or frame.is_own) for frame in frames[first:])
-    return _reason(f"frame {first + 1} of {len(frames)} has changed on disk ({frames[first].what})", lost)
+    lost = sum(frame.is_commit and (frame.is_verified or frame.has_log_salts) for frame in frames[first:])
+    return _format_reason(f"frame {first + 1} of {len(frames)} has changed on disk ({frames[first].problem})", lost)
 
 
-def _is_proof_behind(frames: Sequence[_Frame]) -> bool:
+def _has_frame_after_commit(frames: Sequence[_LogFrame]) -> bool:
     """Whether a transaction goes on behind the end of another one."""
     return any(
-        end.is_commit and (end.is_known or end.is_own) and beginning.is_known for end, beginning in pairwise(frames)
+        end.is_commit and (end.is_verified or end.has_log_salts) and beginning.is_verified
+        for end, beginning in pairwise(frames)
     )
 
 
-def _is_last_transaction_whole(frames: Sequence[_Frame]) -> bool:
+def _is_last_transaction_whole(frames: Sequence[_LogFrame]) -> bool:
     """Whether all of a transaction is there up to its commit frame, but for one frame at most."""
-    end = next((place for place, frame in enumerate(frames) if frame.is_commit and frame.is_known), None)
-    return end is not None and sum(not frame.is_known for frame in frames[:end]) <= 1
+    end = next((position for position, frame in enumerate(frames) if frame.is_commit and frame.is_verified), None)
+    return end is not None and sum(not frame.is_verified for frame in frames[:end]) <= 1
 
 
-def _reason(what: str, transactions: int) -> str:
-    many = "1 transaction" if transactions == 1 else f"{transactions} transactions"
-    return f"the write-ahead log was cut short: {what}, and with it at least {many} that had been on disk"
+def _format_reason(problem: str, transactions: int) -> str:
+    counted = "1 transaction" if transactions == 1 else f"{transactions} transactions"
+    return f"the write-ahead log was cut short: {problem}, and with it at least {counted} that had been on disk"
 
 
 # The header.
 
 
-def _header_of(head: bytes) -> _Header | None:
+def _parse_header(raw_header: bytes) -> _LogHeader | None:
     """The header, if SQLite would accept it."""
-    magic, version, page_bytes, _, salts, *stored = _HEADER.unpack(head)
+    magic, version, page_bytes, _, salts, *stored = _HEADER.unpack(raw_header)
     if magic not in (_MAGIC_LITTLE, _MAGIC_BIG) or version != _FORMAT or page_bytes not in _PAGE_BYTES:
         return None
     is_big_endian = magic == _MAGIC_BIG
-    if _checksum_of_words(head[:24], is_big_endian) != tuple(stored):
+    if _checksum_of_words(raw_header[:24], is_big_endian) != tuple(stored):
         return None
-    return _Header(is_big_endian, page_bytes, salts, (stored[0], stored[1]))
+    return _LogHeader(is_big_endian, page_bytes, salts, (stored[0], stored[1]))
 
 
-def _headers_to_try(log: bytes) -> Iterator[_Header]:
+def _headers_to_try(log: bytes) -> Iterator[_LogHeader]:
     """What the header may have said that SQLite would not accept: by one flipped bit, else as the first frame has it.
 
     More than one bit may do: one of the last salt shows in the checksum as one of the checksum itself.
     """
-    head = log[:_HEADER_BYTES]
-    by_one_bit = [_header_of(_with_flipped_bit(head, bit)) for bit in range(8 * _HEADER_BYTES)]
+    raw_header = log[:_HEADER_BYTES]
+    by_one_bit = [_parse_header(_with_flipped_bit(raw_header, bit)) for bit in range(8 * _HEADER_BYTES)]
     yield from filter(None, by_one_bit)
     if any(by_one_bit):
         return
-    magic, _, stated, _, _, *stored = _HEADER.unpack(head)
+    magic, _, stated, _, _, *stored = _HEADER.unpack(raw_header)
     is_big_endian = magic == _MAGIC_BIG or (magic != _MAGIC_LITTLE and sys.byteorder == "big")
     for page_bytes in dict.fromkeys([stated, _PAGE_BYTES_USUAL]):
         if page_bytes in _PAGE_BYTES:
             salts = log[_HEADER_BYTES + 8 : _HEADER_BYTES + 16]  # the first frame's
-            yield _Header(is_big_endian, page_bytes, salts, (stored[0], stored[1]))
+            yield _LogHeader(is_big_endian, page_bytes, salts, (stored[0], stored[1]))
 
 
 def _with_flipped_bit(content: bytes, bit: int) -> bytes:
@@ -212,47 +213,47 @@ def _checksum_of_words(content: bytes, is_big_endian: bool) -> Checksum:
 # The frames.
 
 
-def _frames_of(log: bytes, header: _Header) -> Iterator[_Frame]:
+def _parse_frames(log: bytes, header: _LogHeader) -> Iterator[_LogFrame]:
     """All frames up to the last one that bears the salts of the log, and the one behind it."""
     size = _FRAME_BYTES + header.page_bytes
-    heads = [_FRAME.unpack_from(log, start) for start in range(_HEADER_BYTES, len(log) - size + 1, size)]
-    own = [place for place, head in enumerate(heads) if head[2] == header.salts]
-    heads = heads[: own[-1] + 2 if own else 1]
-    chain = _Chain(header.page_bytes)
-    befores = [header.checksum]
+    frame_headers = [_FRAME.unpack_from(log, start) for start in range(_HEADER_BYTES, len(log) - size + 1, size)]
+    positions_in_log = [position for position, raw_header in enumerate(frame_headers) if raw_header[2] == header.salts]
+    frame_headers = frame_headers[: positions_in_log[-1] + 2 if positions_in_log else 1]
+    chain = _ChecksumChain(header.page_bytes)
+    previous_checksums = [header.checksum]
     """What the checksum of the frame before may have been: where it is lost, what it says and what it should say."""
-    was_own = True
+    previous_in_log = True
     searched = 0
-    parts = _checksums_from_zero(log, header, len(heads))
-    for place, ((_, database_pages, salts, *found), part) in enumerate(zip(heads, parts, strict=True)):
+    parts = _checksums_from_zero(log, header, len(frame_headers))
+    for position, ((_, database_pages, salts, *found), part) in enumerate(zip(frame_headers, parts, strict=True)):
         stored = found[0], found[1]
-        is_own = salts == header.salts
-        computed = [chain.go_on(before, part) for before in befores]
-        frame = _Frame(_Condition.LOST, is_own, database_pages != 0, "its checksum does not match")
-        befores = [stored, computed[0]]
-        if stored in computed and (is_own or was_own):
-            befores = [stored]
-            condition = _Condition.SOUND if is_own else _Condition.MENDED
-            frame = _Frame(condition, is_own, database_pages != 0, "its salts do not match")
-        elif is_own and (near := [one for one in computed if _bits_apart(one, stored) == 1]):
-            befores = near
-            frame = _Frame(_Condition.MENDED, True, database_pages != 0, "one bit of its checksum")
-        elif is_own and searched < _SEARCHES_MAX:
+        has_log_salts = salts == header.salts
+        computed = [chain.advance(previous, part) for previous in previous_checksums]
+        frame = _LogFrame(_FrameStatus.LOST, has_log_salts, database_pages != 0, "its checksum does not match")
+        previous_checksums = [stored, computed[0]]
+        if stored in computed and (has_log_salts or previous_in_log):
+            previous_checksums = [stored]
+            status = _FrameStatus.VALID if has_log_salts else _FrameStatus.ONE_BIT_FLIPPED
+            frame = _LogFrame(status, has_log_salts, database_pages != 0, "its salts do not match")
+        elif has_log_salts and (near := [checksum for checksum in computed if _bits_apart(checksum, stored) == 1]):
+            previous_checksums = near
+            frame = _LogFrame(_FrameStatus.ONE_BIT_FLIPPED, True, database_pages != 0, "one bit of its checksum")
+        elif has_log_salts and searched < _SEARCHES_MAX:
             searched += 1
-            start = _HEADER_BYTES + place * size
+            start = _HEADER_BYTES + position * size
             covered = log[start : start + 8] + log[start + _FRAME_BYTES : start + size]
-            bit = chain.flipped_bit(covered, header.is_big_endian, computed, stored)
+            bit = chain.find_flipped_bit(covered, header.is_big_endian, computed, stored)
             if bit is not None:
-                befores = [stored]
+                previous_checksums = [stored]
                 pages = _with_flipped_bit(covered, bit)[4:8]
                 where = "page number" if bit < 32 else "size of the database" if bit < 64 else "page"
-                frame = _Frame(_Condition.MENDED, True, any(pages), f"one bit of its {where}")
-        was_own = is_own or frame.is_known
+                frame = _LogFrame(_FrameStatus.ONE_BIT_FLIPPED, True, any(pages), f"one bit of its {where}")
+        previous_in_log = has_log_salts or frame.is_verified
         yield frame
 
 
-def _bits_apart(one: Checksum, other: Checksum) -> int:
-    return (one[0] ^ other[0]).bit_count() + (one[1] ^ other[1]).bit_count()
+def _bits_apart(checksum: Checksum, other: Checksum) -> int:
+    return (checksum[0] ^ other[0]).bit_count() + (checksum[1] ^ other[1]).bit_count()
 
 
 # The checksum. A step takes two words: s0 += first + s1; s1 += second + s0. That is linear, modulo 2^32: the
@@ -261,7 +262,7 @@ def _bits_apart(one: Checksum, other: Checksum) -> int:
 _STEP = (1, 1, 1, 2)
 
 
-def _times(a: tuple[int, int, int, int], b: tuple[int, int, int, int]) -> tuple[int, int, int, int]:
+def _matrix_product(a: tuple[int, int, int, int], b: tuple[int, int, int, int]) -> tuple[int, int, int, int]:
     return (
         (a[0] * b[0] + a[1] * b[2]) & _MASK,
         (a[0] * b[1] + a[1] * b[3]) & _MASK,
@@ -270,42 +271,44 @@ def _times(a: tuple[int, int, int, int], b: tuple[int, int, int, int]) -> tuple[
     )
 
 
-class _Chain:
+class _ChecksumChain:
     """How the checksum of a frame follows from the one before it, for one size of page."""
 
     def __init__(self, page_bytes: int) -> None:
         powers = [(1, 0, 0, 1)]
         for _ in range(1 + page_bytes // 8):
-            powers.append(_times(powers[-1], _STEP))
+            powers.append(_matrix_product(powers[-1], _STEP))
         self._over_frame = powers.pop()
         self._weights = [
             weight for a, b, c, d in reversed(powers) for weight in (((a + b) & _MASK, (c + d) & _MASK), (b, d))
         ]
         """By how much each word counts in the two sums."""
 
-    def go_on(self, before: Checksum, part: Checksum) -> Checksum:
+    def advance(self, previous: Checksum, part: Checksum) -> Checksum:
         """The checksum of a frame whose own part is this, behind that of the frame before."""
         a, b, c, d = self._over_frame
-        return (a * before[0] + b * before[1] + part[0]) & _MASK, (c * before[0] + d * before[1] + part[1]) & _MASK
+        return (a * previous[0] + b * previous[1] + part[0]) & _MASK, (
+            c * previous[0] + d * previous[1] + part[1]
+        ) & _MASK
 
-    def flipped_bit(
+    def find_flipped_bit(
         self, covered: bytes, is_big_endian: bool, computed: Sequence[Checksum], stored: Checksum
     ) -> int | None:
         """The one bit of what a checksum covers whose change makes one of the computed the stored one."""
         words = Struct(f"{'>' if is_big_endian else '<'}{len(covered) // 4}I").unpack(covered)
-        for one in computed:
-            if_set = (one[0] - stored[0]) & _MASK, (one[1] - stored[1]) & _MASK
+        for checksum in computed:
+            if_set = (checksum[0] - stored[0]) & _MASK, (checksum[1] - stored[1]) & _MASK
             if_clear = -if_set[0] & _MASK, -if_set[1] & _MASK
-            for place, ((in_first, in_second), word) in enumerate(zip(self._weights, words, strict=True)):
+            for position, ((in_first, in_second), word) in enumerate(zip(self._weights, words, strict=True)):
                 for bit in range(32):
                     wanted = if_set if word >> bit & 1 else if_clear
                     if in_first << bit & _MASK == wanted[0] and in_second << bit & _MASK == wanted[1]:
                         byte = 3 - bit // 8 if is_big_endian else bit // 8
-                        return 32 * place + 8 * byte + bit % 8
+                        return 32 * position + 8 * byte + bit % 8
         return None
 
 
-def _checksums_from_zero(log: bytes, header: _Header, count: int) -> Iterator[Checksum]:
+def _checksums_from_zero(log: bytes, header: _LogHeader, count: int) -> Iterator[Checksum]:
     """The own part of the checksum of each of the first frames."""
     pairs = (_FRAME_BYTES + header.page_bytes) // 8
     view = memoryview(log)
@@ -325,8 +328,8 @@ def _checksums_of_block(block: array[int], pairs: int, lanes: int) -> Iterator[C
     """
     low = int.from_bytes(b"\xff\xff\xff\xff\0\0\0\0" * lanes, "little")
     s0 = s1 = 0
-    for step, place in enumerate((0, *range(3, pairs))):  # all but the salts and the checksum
-        both = int.from_bytes(block[place::pairs].tobytes(), "little")
+    for step, position in enumerate((0, *range(3, pairs))):  # all but the salts and the checksum
+        both = int.from_bytes(block[position::pairs].tobytes(), "little")
         first = both & low
         s0 += first + s1
         s1 += ((both ^ first) >> 32) + s0

@@ -14,13 +14,13 @@ from pathlib import Path
 from typing import Any
 
 from kvstore.storage import engine
-from kvstore.storage.engine import Damaged, HintPage, PagesDamaged, RowPage, ScanEntry, ScanPage, StorageError
+from kvstore.storage.engine import CorruptPages, CorruptState, HintPage, RowPage, ScanEntry, ScanPage, StorageError
 from kvstore.storage.keyspace import hash_of
 from kvstore.storage.record import Hint, Record, ReplicaState
 from kvstore.storage.sqlite import schema
-from kvstore.storage.sqlite.rows import SIZE, Row, hint_of, listed_row, shown, state_of, text_of
-from kvstore.storage.sqlite.scrub import is_damage
-from kvstore.storage.sqlite.thread import Worker
+from kvstore.storage.sqlite.rows import SIZE, SqlRow, decode_text, format_key, hint_of, state_of, summarize_row
+from kvstore.storage.sqlite.scrub import is_corruption
+from kvstore.storage.sqlite.thread import WorkerThread
 from kvstore.storage.sqlite.writer import apply_settings, is_malformed
 
 KEYS_PER_LOAD = (1, 8, 64)
@@ -41,16 +41,16 @@ _SELECTS = {size: schema.select_records(size) for size in KEYS_PER_LOAD}
 _SELECT_HEADERS = {size: schema.select_headers(size) for size in KEYS_PER_LOAD}
 
 
-class Reader:
+class SqliteReader:
     """Reads what is committed. Made by Reader.open, ended by close."""
 
     def __init__(self, database: Path, cache_bytes: int) -> None:
         self._connections = [_Connection(database, int(cache_bytes * share)) for share in CACHE_SHARES]
-        self._loads, self._scans, self._sweeps = self._connections
+        self._loads, self._scans, self._scrubs = self._connections
 
     @classmethod
-    async def open(cls, database: Path, cache_bytes: int) -> Reader:
-        """Opens the connections, with so many bytes of cache in all. Raises FolderUnusable or sqlite3.Error."""
+    async def open(cls, database: Path, cache_bytes: int) -> SqliteReader:
+        """Opens the connections, with so many bytes of cache in all. Raises DataDirectoryUnusable or sqlite3.Error."""
         reader = cls(database, cache_bytes)
         try:
             for connection in reader._connections:
@@ -60,15 +60,15 @@ class Reader:
             raise
         return reader
 
-    async def load(self, keys: Sequence[bytes]) -> dict[bytes, ReplicaState | Damaged]:
+    async def load(self, keys: Sequence[bytes]) -> dict[bytes, ReplicaState | CorruptState]:
         """See Engine.load."""
         wanted = list(dict.fromkeys(keys))
-        found: dict[bytes, ReplicaState | Damaged] = {}
+        found: dict[bytes, ReplicaState | CorruptState] = {}
         for start in range(0, len(wanted), KEYS_PER_LOAD[-1]):
             found.update(await self._load_chunk(wanted[start : start + KEYS_PER_LOAD[-1]]))
         return found
 
-    async def _load_chunk(self, keys: list[bytes]) -> dict[bytes, ReplicaState | Damaged]:
+    async def _load_chunk(self, keys: list[bytes]) -> dict[bytes, ReplicaState | CorruptState]:
         size = next(size for size in KEYS_PER_LOAD if size >= len(keys))
         try:
             rows = await self._loads.fetch(_SELECTS[size], keys + keys[-1:] * (size - len(keys)))
@@ -81,23 +81,25 @@ class Reader:
 
     async def _load_around_damage(
         self, keys: list[bytes], error: sqlite3.DatabaseError | None
-    ) -> dict[bytes, ReplicaState | Damaged]:
+    ) -> dict[bytes, ReplicaState | CorruptState]:
         """One key at a time, so that a bad page or row costs only the keys on it."""
-        if error is not None and not is_damage(error):
+        if error is not None and not is_corruption(error):
             raise StorageError(f"reading {len(keys)} keys failed: {error}") from error
         return {key: await self._load_one(key) for key in keys}
 
-    async def _load_one(self, key: bytes) -> ReplicaState | Damaged:
+    async def _load_one(self, key: bytes) -> ReplicaState | CorruptState:
         try:
             rows = await self._loads.fetch(_SELECTS[1], (key,))
         except sqlite3.DatabaseError as error:
-            if not is_damage(error):
-                raise StorageError(f"reading key {shown(key)} failed: {error}") from error
-            return Damaged(f"the record of key {shown(key)} can't be read: {error}")
+            if not is_corruption(error):
+                raise StorageError(f"reading key {format_key(key)} failed: {error}") from error
+            return CorruptState(f"the record of key {format_key(key)} can't be read: {error}")
         if not rows:
             return _NEVER_HEARD_OF
         if rows[0][0] != key:
-            return Damaged(f"the record of key {shown(key)} bears the key {shown(rows[0][0])}: it has changed on disk")
+            return CorruptState(
+                f"the record of key {format_key(key)} bears the key {format_key(rows[0][0])}: it has changed on disk"
+            )
         return state_of(rows[0])
 
     async def describe(self, keys: list[bytes]) -> list[ScanEntry]:
@@ -137,7 +139,7 @@ class Reader:
                     continue  # there is only a promise
                 if len(entries) >= limit or (values and entries and value_bytes >= value_bytes_max):
                     return ScanPage(entries, complete=False)
-                if isinstance(state, Damaged):
+                if isinstance(state, CorruptState):
                     reason = f"the listing can't go on: {state.reason}"
                     raise StorageError(f"{reason}. Reading that key settles it from its replicas")
                 assert state.record is not None
@@ -147,21 +149,21 @@ class Reader:
                 return ScanPage(entries, complete=True)
             start = successor(rows[-1][0])
 
-    async def _fetch_step(self, sql: str, parameters: tuple[bytes | int, ...], room: int | None = None) -> list[Row]:
+    async def _fetch_step(self, sql: str, parameters: tuple[bytes | int, ...], room: int | None = None) -> list[SqlRow]:
         try:
             return await self._scans.fetch(sql, parameters, room)
         except sqlite3.Error as error:
-            start = shown(parameters[0]) if parameters else "the first"
-            kind = PagesDamaged if is_malformed(error) else StorageError
+            start = format_key(parameters[0]) if parameters else "the first"
+            kind = CorruptPages if is_malformed(error) else StorageError
             raise kind(f"the records from {start} on can't be listed: {error}") from error
 
-    async def kept_aside(self) -> dict[tuple[bytes, int], Record]:
+    async def displaced_writes(self) -> dict[tuple[bytes, int], Record]:
         """See Engine.kept_aside. Raises StorageError for a row whose checksum does not match."""
         kept: dict[tuple[bytes, int], Record] = {}
-        for row in await self._fetch_step(schema.SELECT_KEPT, ()):
+        for row in await self._fetch_step(schema.SELECT_DISPLACED, ()):
             state = state_of(row)
-            if isinstance(state, Damaged) or state.record is None:
-                reason = state.reason if isinstance(state, Damaged) else "it has no ballot"
+            if isinstance(state, CorruptState) or state.record is None:
+                reason = state.reason if isinstance(state, CorruptState) else "it has no ballot"
                 raise StorageError(f"a record that was kept aside to be merged back is lost: {reason}")
             kept[row[0], state.record.version] = state.record
         return kept
@@ -172,21 +174,21 @@ class Reader:
 
     async def rows(self, first: int, behind: int, after: tuple[int, bytes] | None, limit: int) -> RowPage:
         """See Engine.rows."""
-        rows: list[engine.Row] = []
+        rows: list[engine.RowSummary] = []
         after = after or (first - 1, b"")
         while True:
             step = min(limit - len(rows), KEYS_PER_STEP)
-            found = await self._fetch_step(schema.ROWS_BY_PLACE, (max(first, after[0]), behind, *after, step + 1))
-            rows += [listed_row(row[1:]) for row in found[:step] if _is_at_its_place(row)]
+            found = await self._fetch_step(schema.ROWS_BY_HASH, (max(first, after[0]), behind, *after, step + 1))
+            rows += [summarize_row(row[1:]) for row in found[:step] if _is_at_its_place(row)]
             if len(found) <= step:
                 return RowPage(rows, complete=True)
             if len(rows) >= limit:
                 return RowPage(rows, complete=False)
             after = found[step - 1][:2]
 
-    async def weigh(self, first: int, behind: int) -> tuple[int, int]:
+    async def estimate_size(self, first: int, behind: int) -> tuple[int, int]:
         """See Engine.weigh. Places are hashes, so the first rows are a fair sample."""
-        ((rows, values, size, last),) = await self._fetch_step(schema.WEIGH, (first, behind, ROWS_WEIGHED))
+        ((rows, values, size, last),) = await self._fetch_step(schema.ESTIMATE_SIZE, (first, behind, ROWS_WEIGHED))
         times = 1 if rows < ROWS_WEIGHED else (behind - first) / (last + 1 - first)
         return round(values * times), round(size * times)
 
@@ -213,25 +215,25 @@ class Reader:
             found = await self._fetch_step(schema.SELECT_HINTS, (after, HINTS_PER_STEP))
             for row in found:
                 if len(hints) >= limit or (hints and value_bytes >= value_bytes_max):
-                    return HintPage(hints, complete=False, damaged=damaged)
+                    return HintPage(hints, complete=False, corrupt=damaged)
                 hint = hint_of(row)
-                if isinstance(hint, Damaged):
+                if isinstance(hint, CorruptState):
                     damaged[row[0]] = hint.reason
                 else:
                     hints[row[0]] = hint
                     value_bytes += len(hint.record.value or b"")
             if len(found) < HINTS_PER_STEP:
-                return HintPage(hints, complete=True, damaged=damaged)
+                return HintPage(hints, complete=True, corrupt=damaged)
             after = found[-1][0]
 
-    async def sweep(self, sql: str, parameters: Sequence[Any]) -> list[Row]:
+    async def fetch_uncached(self, sql: str, parameters: Sequence[Any]) -> list[SqlRow]:
         """A query of the scrub, which must not hold up loads. Raises sqlite3.Error.
 
         It is answered from the file. Out of its page cache SQLite would give, until the next commit, what was there
         before it rotted; and would pass over, the second time, that the cells of a page are malformed.
         """
-        await self._sweeps.fetch(schema.FORGET_PAGES)
-        return await self._sweeps.fetch(sql, parameters)
+        await self._scrubs.fetch(schema.DROP_PAGE_CACHE)
+        return await self._scrubs.fetch(sql, parameters)
 
     async def close(self) -> None:
         """Finishes the queries under way. Idempotent."""
@@ -249,36 +251,36 @@ class _Connection:
         self._database = database
         self._cache_bytes = cache_bytes
         self._connection: sqlite3.Connection | None = None
-        self._thread = Worker("kvstore-reader")
+        self._thread = WorkerThread("kvstore-reader")
         self._is_closed = False
 
     async def open(self) -> None:
-        """Raises FolderUnusable or sqlite3.Error."""
-        await self._thread.do(self._open)
+        """Raises DataDirectoryUnusable or sqlite3.Error."""
+        await self._thread.submit(self._open)
 
-    async def fetch(self, sql: str, parameters: Sequence[Any] = (), room: int | None = None) -> list[Row]:
+    async def fetch(self, sql: str, parameters: Sequence[Any] = (), room: int | None = None) -> list[SqlRow]:
         """All rows of a query, which is finished even if the caller is cancelled. Raises sqlite3.Error.
 
         room: of a scan, the bytes of values beyond which no further row is fetched.
         """
         if self._is_closed:
             raise sqlite3.ProgrammingError("the connection is closed")
-        return await self._thread.do(partial(self._fetch, sql, parameters, room))
+        return await self._thread.submit(partial(self._fetch, sql, parameters, room))
 
     async def close(self) -> None:
         """Behind all queries that were asked for. Idempotent."""
         if not self._is_closed:
             self._is_closed = True
-            closed = self._thread.do(self._close)
-            self._thread.end()
+            closed = self._thread.submit(self._close)
+            self._thread.stop()
             await closed
 
     def _open(self) -> None:
         self._connection = sqlite3.connect(_read_only(self._database), uri=True, isolation_level=None)
-        self._connection.text_factory = text_of
+        self._connection.text_factory = decode_text
         apply_settings(self._connection, (*schema.READER_SETTINGS, schema.cache_setting(self._cache_bytes)))
 
-    def _fetch(self, sql: str, parameters: Sequence[Any] = (), room: int | None = None) -> list[Row]:
+    def _fetch(self, sql: str, parameters: Sequence[Any] = (), room: int | None = None) -> list[SqlRow]:
         assert self._connection is not None, "opened first, closed last"
         if room is None:
             return self._connection.execute(sql, parameters).fetchall()
@@ -298,7 +300,7 @@ def _read_only(database: Path) -> str:
     return f"{database.absolute().as_uri()}?mode=ro&cache=private"
 
 
-def _is_at_its_place(row: Row) -> bool:
+def _is_at_its_place(row: SqlRow) -> bool:
     """Whether a row's place, which no checksum covers, is its key's: at another it is some other partition's."""
     place, key = row[:2]
     return isinstance(key, bytes) and bool(hash_of(key) == place)

@@ -13,11 +13,11 @@ from pathlib import Path
 
 PIECE_BYTES = 256 * 1024
 BYTES_MIN = 1024 * 1024
-SHARE_MAX = 32
+DISK_SHARE_DIVISOR = 32
 """Of a small disk it takes one part in so many at most."""
 
 
-class Reserve:
+class DiskReserve:
     """One folder's. Lives in the writer's thread."""
 
     def __init__(self, path: Path) -> None:
@@ -30,12 +30,12 @@ class Reserve:
         self._file = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         self._size = os.fstat(self._file).st_size
 
-    def hold(self, owed: int = 0) -> bool:
+    def refill(self, pending_growth: int = 0) -> bool:
         """Holds what the database's file has still to grow by, and never nothing; whether there was room for it."""
         if self._file is None:
             return False
         disk = os.fstatvfs(self._file)
-        wanted = max(owed, min(BYTES_MIN, disk.f_blocks * disk.f_frsize // SHARE_MAX))
+        wanted = max(pending_growth, min(BYTES_MIN, disk.f_blocks * disk.f_frsize // DISK_SHARE_DIVISOR))
         if self._size > wanted:
             os.ftruncate(self._file, wanted)
             self._size = wanted
@@ -45,7 +45,7 @@ class Reserve:
                 self._size += os.pwrite(self._file, zeros, self._size)
         return self._size >= wanted
 
-    def give(self, count: int = PIECE_BYTES) -> bool:
+    def release(self, count: int = PIECE_BYTES) -> bool:
         """Gives so much to whoever is quickest; whether there was anything left."""
         if self._file is None or not self._size:
             return False

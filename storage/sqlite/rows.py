@@ -12,19 +12,25 @@ import msgspec
 
 from kvstore.storage import engine
 from kvstore.storage.ballot import NONE
-from kvstore.storage.engine import Damaged
-from kvstore.storage.fences import digest_of_packed
+from kvstore.storage.engine import CorruptState
 from kvstore.storage.fences import pack as pack_fences
+from kvstore.storage.fences import packed_fences_digest
 from kvstore.storage.fences import unpack as unpack_fences
 from kvstore.storage.record import Hint, Lineage, Record, ReplicaState
-from kvstore.storage.request_log import RequestLog, digest_of_log
-from kvstore.storage.sqlite.integrity import header_checksum, hint_checksum, sealed, unsealed, value_checksum
+from kvstore.storage.request_log import RequestLog, request_log_digest
+from kvstore.storage.sqlite.integrity import (
+    append_checksum,
+    header_checksum,
+    hint_checksum,
+    strip_checksum,
+    value_checksum,
+)
 
-Row = tuple[Any, ...]
+SqlRow = tuple[Any, ...]
 """A row as SQLite gives it: of any types, until its checksum has been verified."""
 
 CHECKSUM = 9
-_CHECKSUM_IN_KEPT = 8
+_CHECKSUM_IN_DISPLACED = 8
 SIZE = 10
 """Where a row that was read has the size of its value, None for a tombstone; the value, if asked for, follows."""
 _VALUE = SIZE + 1
@@ -37,7 +43,7 @@ _pack_targets = msgspec.msgpack.Encoder().encode
 _unpack_targets = msgspec.msgpack.Decoder(tuple[int, ...]).decode
 _NO_RECORD = (0, 0, 0, b"", 0, None, 0, None)
 """Of a promise alone, what its checksum covers beside key and promise."""
-_HINT_ITSELF = 4
+_HINT_COLUMN_COUNT = 4
 """Columns of a hint in front of those of its record."""
 
 
@@ -54,69 +60,77 @@ _pack_history = msgspec.msgpack.Encoder().encode
 _unpack_history = msgspec.msgpack.Decoder(_History).decode
 
 
-def text_of(content: bytes) -> str:
+def decode_text(content: bytes) -> str:
     """How SQLite's text becomes Python's, on every connection: where a bit made a blob a text, whatever is in it must
     not fail the whole query with an error that looks like none of the disk's."""
     return content.decode("utf-8", "replace")
 
 
-def record_row(key: bytes, state: ReplicaState) -> Row:
+def record_row(key: bytes, state: ReplicaState) -> SqlRow:
     """The row of `records` for this state, in the order of its columns."""
     promised = state.promised
     record = state.record
     if record is None:
         return (key, promised, 0, 0, 0, b"", 0, None, 0, header_checksum(key, promised, *_NO_RECORD), None)
     assert record.ballot > 0, "ballot 0 stands for no record"
-    kind = record.content_type.encode("utf-8", _ANY_TEXT)
+    content_type = record.content_type.encode("utf-8", _ANY_TEXT)
     value = record.value
     fences = pack_fences(record.fences) if record.fences else None
-    header = (key, promised, record.ballot, record.version, record.weak, kind, record.expires_at_ms, fences)
-    of_value = value_checksum(value)
-    checksum = header_checksum(*header, of_value, None if value is None else len(value))
-    return (*header, of_value, checksum, value)
+    header = (key, promised, record.ballot, record.version, record.weak, content_type, record.expires_at_ms, fences)
+    checksum_of_value = value_checksum(value)
+    checksum = header_checksum(*header, checksum_of_value, None if value is None else len(value))
+    return (*header, checksum_of_value, checksum, value)
 
 
 def history_column(key: bytes, record: Record | None) -> bytes | None:
     """Return the history column for this record, with its own checksum, or None if there is nothing to store."""
     if record is None or (record.lineage is None and record.requests is None):
         return None
-    return sealed(key, _pack_history(_History(record.ballot, record.lineage, record.requests)))
+    return append_checksum(key, _pack_history(_History(record.ballot, record.lineage, record.requests)))
 
 
-def kept_row(key: bytes, record: Record) -> Row:
+def displaced_row(key: bytes, record: Record) -> SqlRow:
     """The row of `kept_aside` for this record: a record's row without a promise."""
     row = record_row(key, ReplicaState(0, record))
     return (row[0], *row[2:])
 
 
-def hint_row(number: int, hint: Hint) -> Row:
+def hint_row(number: int, hint: Hint) -> SqlRow:
     """The row of `hints` for this hint."""
-    record = kept_row(hint.key, hint.record)
+    record = displaced_row(hint.key, hint.record)
     targets = _pack_targets(hint.targets)
-    return (number, targets, hint.sole, hint_checksum(number, targets, hint.sole, record[_CHECKSUM_IN_KEPT]), *record)
+    return (
+        number,
+        targets,
+        hint.is_only_copy,
+        hint_checksum(number, targets, hint.is_only_copy, record[_CHECKSUM_IN_DISPLACED]),
+        *record,
+    )
 
 
-def hint_of(row: Row) -> Hint | Damaged:
+def hint_of(row: SqlRow) -> Hint | CorruptState:
     """The hint that a row holds; Damaged if a checksum does not match."""
-    number, targets, sole, checksum = row[:_HINT_ITSELF]
-    record_part = row[_HINT_ITSELF:]
+    number, targets, is_only_copy, checksum = row[:_HINT_COLUMN_COUNT]
+    record_part = row[_HINT_COLUMN_COUNT:]
     state = state_of(record_part)
-    if isinstance(state, Damaged):
+    if isinstance(state, CorruptState):
         return state
     try:
-        is_sound = hint_checksum(number, targets, sole, record_part[CHECKSUM]) == checksum
+        is_valid = hint_checksum(number, targets, is_only_copy, record_part[CHECKSUM]) == checksum
     except (struct.error, TypeError):
-        is_sound = False
-    if not is_sound or state.record is None:
-        return Damaged(f"a hint for key {shown(record_part[0])} does not match its checksum: it has changed on disk")
-    return Hint(record_part[0], state.record, _unpack_targets(targets), bool(sole))
+        is_valid = False
+    if not is_valid or state.record is None:
+        return CorruptState(
+            f"a hint for key {format_key(record_part[0])} does not match its checksum: it has changed on disk"
+        )
+    return Hint(record_part[0], state.record, _unpack_targets(targets), bool(is_only_copy))
 
 
-def state_of(row: Row) -> ReplicaState | Damaged:
+def state_of(row: SqlRow) -> ReplicaState | CorruptState:
     """The state that a row holds: with its value if the row carries one, Damaged if a checksum does not match."""
-    damage = damage_of(row)
-    if damage is not None:
-        return Damaged(f"the record of key {shown(row[0])} {damage}")
+    corruption = find_row_corruption(row)
+    if corruption is not None:
+        return CorruptState(f"the record of key {format_key(row[0])} {corruption}")
     _, promised, ballot, version, weak, content_type, expires_at_ms, fences, _, _, _, *rest = row
     if ballot == 0:
         return ReplicaState(promised)
@@ -130,26 +144,28 @@ def state_of(row: Row) -> ReplicaState | Damaged:
         None if fences is None else unpack_fences(fences),
     )
     if len(row) > _HISTORY and row[_HISTORY] is not None:
-        history = _unpack_history(unsealed(row[0], row[_HISTORY]) or b"")
+        history = _unpack_history(strip_checksum(row[0], row[_HISTORY]) or b"")
         if history.ballot == ballot:
             record = msgspec.structs.replace(record, lineage=history.lineage, requests=history.requests)
     return ReplicaState(promised, record)
 
 
-def listed_row(row: Row) -> engine.Row:
+def summarize_row(row: SqlRow) -> engine.RowSummary:
     """A row of a listing by place. No checksum is verified: a number that is none any more stands as 0."""
     key, promised, ballot, version, is_null, expires_at_ms, fences, history = row
     numbers = [number if isinstance(number, int) else 0 for number in (promised, ballot, version, expires_at_ms)]
-    of_fences = digest_of_packed(fences) if isinstance(fences, bytes) else 0
+    digest_of_fences = packed_fences_digest(fences) if isinstance(fences, bytes) else 0
     is_tombstone = bool(is_null) and numbers[1] != NONE
-    of_requests = 0
-    if isinstance(history, bytes) and isinstance(key, bytes) and (content := unsealed(key, history)) is not None:
+    digest_of_requests = 0
+    if isinstance(history, bytes) and isinstance(key, bytes) and (content := strip_checksum(key, history)) is not None:
         decoded = _unpack_history(content)
-        of_requests = digest_of_log(decoded.requests) if decoded.ballot == ballot else 0
-    return engine.Row(key, numbers[0], numbers[1], numbers[2], is_tombstone, numbers[3], of_fences, of_requests)
+        digest_of_requests = request_log_digest(decoded.requests) if decoded.ballot == ballot else 0
+    return engine.RowSummary(
+        key, numbers[0], numbers[1], numbers[2], is_tombstone, numbers[3], digest_of_fences, digest_of_requests
+    )
 
 
-def damage_of(row: Row) -> str | None:
+def find_row_corruption(row: SqlRow) -> str | None:
     """What is wrong with a row, as the end of a sentence; None for a sound one."""
     covered: list[Any] = [*row[:9], row[SIZE]]
     checksum_of_value = row[8]
@@ -162,13 +178,13 @@ def damage_of(row: Row) -> str | None:
             value = row[_VALUE]
             if value_checksum(value) != checksum_of_value or (None if value is None else len(value)) != size:
                 return "does not match its value's checksum: the value has changed on disk"
-        if len(row) > _HISTORY and row[_HISTORY] is not None and unsealed(row[0], row[_HISTORY]) is None:
+        if len(row) > _HISTORY and row[_HISTORY] is not None and strip_checksum(row[0], row[_HISTORY]) is None:
             return "does not match its history's checksum: the history has changed on disk"
     except (struct.error, TypeError):
         return "has a column of another type than was written: it has changed on disk"
     return None
 
 
-def shown(key: object) -> str:
+def format_key(key: object) -> str:
     """A key for an error's text, cut short where it is long."""
     return repr(key[:64]) + "..." if isinstance(key, bytes) and len(key) > 64 else repr(key)

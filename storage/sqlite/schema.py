@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 SCHEMA_VERSION = 4
 """Kept in PRAGMA user_version."""
 
-MOVED_VERSION = 5
+MEMBERS_CHANGED_VERSION = 5
 """The same tables, once members have changed (engine.MOVED_FACT). A newer one is refused: what it means is not known
 here."""
 
@@ -40,7 +40,7 @@ WAL_BYTES_MAX = 64 * 1024 * 1024
 """Past this size the log is emptied even if that means to wait for the readers of the moment, who would else let it
 grow for as long as there always is one. Also what is left of the file after a burst."""
 
-WAL_LOOK_PAGES = 64
+WAL_CHECK_INTERVAL_PAGES = 64
 """The log is looked at when it has grown by so much."""
 
 READERS_WAIT_MS = 50
@@ -124,49 +124,53 @@ older releases name their columns, so they ignore this one and a node can still 
 VALUE_AND_HISTORY = "value, history"
 
 
-class Setting(NamedTuple):
+class PragmaSetting(NamedTuple):
     """One PRAGMA: set, then read back, because SQLite ignores in silence what it does not know."""
 
     name: str
     value: int | str
-    why: str
+    reason: str
 
 
 SHARED_SETTINGS = (
-    Setting("mmap_size", 0, "a page that rots or a file that shrinks under a mapping is a crash, not an error"),
-    Setting("cell_size_check", 1, "a damaged page is noticed when it is read, not when it has spread"),
-    Setting("trusted_schema", 0, "a planted database must not run functions from its schema"),
+    PragmaSetting("mmap_size", 0, "a page that rots or a file that shrinks under a mapping is a crash, not an error"),
+    PragmaSetting("cell_size_check", 1, "a damaged page is noticed when it is read, not when it has spread"),
+    PragmaSetting("trusted_schema", 0, "a planted database must not run functions from its schema"),
 )
 
-NEW_FILE_SETTINGS = (Setting("auto_vacuum", 2, "INCREMENTAL: room that deletions leave behind can be given back"),)
+NEW_FILE_SETTINGS = (
+    PragmaSetting("auto_vacuum", 2, "INCREMENTAL: room that deletions leave behind can be given back"),
+)
 """What a file keeps from when its first page is made."""
 
-_BUSY_TIMEOUT = Setting("busy_timeout", BUSY_TIMEOUT_MS, "wait for a lock rather than fail at once")
+_BUSY_TIMEOUT = PragmaSetting("busy_timeout", BUSY_TIMEOUT_MS, "wait for a lock rather than fail at once")
 
 WRITER_SETTINGS = (
     *SHARED_SETTINGS,
     _BUSY_TIMEOUT,
-    Setting("journal_mode", "wal", "one sequential write and one fsync per commit, and readers never wait"),
-    Setting("synchronous", 2, "FULL: the log is on disk before a commit returns"),
-    Setting("fullfsync", 1, "macOS: fsync alone leaves data in the drive's cache"),
-    Setting("checkpoint_fullfsync", 1, "macOS: the same for checkpoints"),
-    Setting("wal_autocheckpoint", WAL_CHECKPOINT_PAGES, "bounds the log; passive, in the writer's own thread"),
-    Setting("temp_store", 2, "MEMORY: what undoes a large statement needs no other file, and no room elsewhere"),
-    Setting("secure_delete", 0, "a deletion must not write once more what it frees: a full disk has no room for that"),
-    Setting("journal_size_limit", WAL_BYTES_MAX, "a log that has grown shrinks again"),
+    PragmaSetting("journal_mode", "wal", "one sequential write and one fsync per commit, and readers never wait"),
+    PragmaSetting("synchronous", 2, "FULL: the log is on disk before a commit returns"),
+    PragmaSetting("fullfsync", 1, "macOS: fsync alone leaves data in the drive's cache"),
+    PragmaSetting("checkpoint_fullfsync", 1, "macOS: the same for checkpoints"),
+    PragmaSetting("wal_autocheckpoint", WAL_CHECKPOINT_PAGES, "bounds the log; passive, in the writer's own thread"),
+    PragmaSetting("temp_store", 2, "MEMORY: what undoes a large statement needs no other file, and no room elsewhere"),
+    PragmaSetting(
+        "secure_delete", 0, "a deletion must not write once more what it frees: a full disk has no room for that"
+    ),
+    PragmaSetting("journal_size_limit", WAL_BYTES_MAX, "a log that has grown shrinks again"),
 )
 
 READER_SETTINGS = (
     *SHARED_SETTINGS,
     _BUSY_TIMEOUT,
-    Setting("query_only", 1, "exactly one connection writes"),
-    Setting("wal_autocheckpoint", 0, "exactly one connection checkpoints"),
+    PragmaSetting("query_only", 1, "exactly one connection writes"),
+    PragmaSetting("wal_autocheckpoint", 0, "exactly one connection checkpoints"),
 )
 
 
-def cache_setting(cache_bytes: int) -> Setting:
+def cache_setting(cache_bytes: int) -> PragmaSetting:
     """The page cache of one connection, in bytes."""
-    return Setting("cache_size", -(cache_bytes // 1024), "memory is bounded; negative is in KiB")
+    return PragmaSetting("cache_size", -(cache_bytes // 1024), "memory is bounded; negative is in KiB")
 
 
 _COLUMNS = (
@@ -175,25 +179,25 @@ _COLUMNS = (
 )  # fmt: skip
 _UPSERTED_COLUMNS = (*_COLUMNS, "history", "place")
 
-_HEADER_BEHIND_PROMISE = (
+_HEADER_AFTER_PROMISE = (
     "ballot, origin, weak, content_type, expires_at_ms, fences, value_checksum, checksum, length(value)"
 )
-_HEADER = f"key, promised, {_HEADER_BEHIND_PROMISE}"
-SELECT_KEPT = f"SELECT key, 0, {_HEADER_BEHIND_PROMISE}, value FROM kept_aside"
+_HEADER = f"key, promised, {_HEADER_AFTER_PROMISE}"
+SELECT_DISPLACED = f"SELECT key, 0, {_HEADER_AFTER_PROMISE}, value FROM kept_aside"
 
 
 Statement = tuple[str, Sequence[Any]]
-SIZES = (64, 32, 16, 8, 4, 2, 1)
+STATEMENT_SIZES = (64, 32, 16, 8, 4, 2, 1)
 """Rows per statement: a few sizes, so that every statement stays prepared. 64 hints are 896 parameters, below the 999
 that SQLite once allowed, and more would be no faster."""
 
 
-def in_sizes(statement: Callable[[int], str]) -> dict[int, str]:
+def sql_by_size(statement: Callable[[int], str]) -> dict[int, str]:
     """The statement for each size, the largest first."""
-    return {size: statement(size) for size in SIZES}
+    return {size: statement(size) for size in STATEMENT_SIZES}
 
 
-def many(sizes: Mapping[int, str], rows: Sequence[Sequence[Any]]) -> Iterator[Statement]:
+def multi_row_statements(sizes: Mapping[int, str], rows: Sequence[Sequence[Any]]) -> Iterator[Statement]:
     """The rows in as few statements as the sizes allow."""
     start = 0
     for size, sql in sizes.items():
@@ -217,8 +221,8 @@ def upsert(table: str, columns: Sequence[str], updated: Sequence[str], rows: int
 
 
 def _into(table: str, columns: Sequence[str], rows: int) -> str:
-    one = f"({', '.join('?' * len(columns))})"
-    return f"INTO {table} ({', '.join(columns)}) VALUES {', '.join([one] * rows)}"
+    placeholders = f"({', '.join('?' * len(columns))})"
+    return f"INTO {table} ({', '.join(columns)}) VALUES {', '.join([placeholders] * rows)}"
 
 
 SELECT_PROMISE = "SELECT promised, checksum FROM records WHERE key = ?"
@@ -250,12 +254,12 @@ def scan_records(values: bool, bounded: bool) -> str:
 KEYS = "SELECT key FROM records WHERE key > ? ORDER BY key LIMIT ?"
 """By the index that a load goes by: it finds no key that this does not."""
 
-ROWS_BY_PLACE = """SELECT place, key, promised, ballot, origin, value IS NULL, expires_at_ms, fences, history
+ROWS_BY_HASH = """SELECT place, key, promised, ballot, origin, value IS NULL, expires_at_ms, fences, history
     FROM records INDEXED BY records_by_place
     WHERE place >= ? AND place < ? AND (place, key) > (?, ?) ORDER BY place, key LIMIT ?"""
 """Parameters: the first place, the first behind the last, place and key to go on behind, limit. Doesn't read values."""
 
-WEIGH = """SELECT count(*), count(size), total(size), max(place) FROM (
+ESTIMATE_SIZE = """SELECT count(*), count(size), total(size), max(place) FROM (
     SELECT place, length(key) + length(value) AS size FROM records INDEXED BY records_by_place
     WHERE place >= ? AND place < ? ORDER BY place LIMIT ?)"""
 """Parameters: the first place, the first behind the last, limit. Doesn't read values."""
@@ -276,10 +280,10 @@ PURGEABLE = f"""SELECT place, key FROM records INDEXED BY records_to_purge
     AND (value IS NULL OR expires_at_ms < ?) AND fences IS NULL ORDER BY place"""
 """Parameters: the first place, the first behind the last, the highest ballot, a Unix time in milliseconds."""
 
-_KEPT_COLUMNS = tuple(column for column in _COLUMNS if column != "promised")
-KEEP = f"INSERT OR REPLACE {_into('kept_aside', _KEPT_COLUMNS, 1)}"
+_DISPLACED_COLUMNS = tuple(column for column in _COLUMNS if column != "promised")
+PUT_DISPLACED = f"INSERT OR REPLACE {_into('kept_aside', _DISPLACED_COLUMNS, 1)}"
 
-_HINT_COLUMNS = ("number", "targets", "sole", "hint_checksum", *_KEPT_COLUMNS)
+_HINT_COLUMNS = ("number", "targets", "sole", "hint_checksum", *_DISPLACED_COLUMNS)
 
 
 def put_hints(rows: int) -> str:
@@ -292,7 +296,7 @@ def drop_hints(numbers: int) -> str:
     return f"DELETE FROM hints WHERE number IN ({', '.join('?' * numbers)})"
 
 
-SELECT_HINTS = f"""SELECT number, targets, sole, hint_checksum, key, 0, {_HEADER_BEHIND_PROMISE}, value
+SELECT_HINTS = f"""SELECT number, targets, sole, hint_checksum, key, 0, {_HEADER_AFTER_PROMISE}, value
     FROM hints WHERE number > ? ORDER BY number LIMIT ?"""
 
 
@@ -313,14 +317,14 @@ WRITE_JOURNAL_ENTRY = upsert("state_journal", ("slot", "entry"), ("entry",))
 CLEAR_STATE_JOURNAL = "DELETE FROM state_journal"
 SELECT_VERSION_3_JOURNAL = "SELECT number, content, checksum FROM state_journal ORDER BY number"
 
-FORGET = "DELETE FROM kept_aside WHERE key = ? AND origin = ?"
-SET_FACT = "INSERT OR REPLACE INTO facts (name, value, checksum) VALUES (?, ?, ?)"
-SELECT_FACTS = "SELECT name, value, checksum FROM facts"
-INSERT_FOLDER = "INSERT INTO folder (only_row, incarnation, commit_sequence, checksum) VALUES (1, ?, ?, ?)"
-SELECT_FOLDER = "SELECT incarnation, commit_sequence, checksum FROM folder"
+DROP_DISPLACED = "DELETE FROM kept_aside WHERE key = ? AND origin = ?"
+SET_METADATA = "INSERT OR REPLACE INTO facts (name, value, checksum) VALUES (?, ?, ?)"
+SELECT_METADATA = "SELECT name, value, checksum FROM facts"
+INSERT_DIRECTORY = "INSERT INTO folder (only_row, incarnation, commit_sequence, checksum) VALUES (1, ?, ?, ?)"
+SELECT_DIRECTORY = "SELECT incarnation, commit_sequence, checksum FROM folder"
 COUNT_COMMIT = "UPDATE folder SET commit_sequence = ?, checksum = ? WHERE only_row = 1"
 
-FORGET_PAGES = "PRAGMA shrink_memory"
+DROP_PAGE_CACHE = "PRAGMA shrink_memory"
 """Drops a connection's page cache, which else is only dropped by other connections' commits: what changes on the disk
 beneath it is not seen."""
 
@@ -328,25 +332,28 @@ beneath it is not seen."""
 # `promised` is asked for, which is never '', so that the way from the index into the table is gone, as a load goes it.
 
 _KEY_INDEX = "sqlite_autoindex_records_1"
-_BACK_BY_KEY = f"""(SELECT found.rowid FROM records AS found INDEXED BY {_KEY_INDEX}
+_ROW_IN_KEY_INDEX = f"""(SELECT found.rowid FROM records AS found INDEXED BY {_KEY_INDEX}
     WHERE found.key = looked_at.key AND typeof(found.promised) <> '')"""
-_BACK_BY_PLACE = """EXISTS (SELECT 1 FROM records AS found INDEXED BY records_by_place
+_IS_IN_HASH_INDEX = """EXISTS (SELECT 1 FROM records AS found INDEXED BY records_by_place
     WHERE found.place = looked_at.place AND found.rowid = looked_at.rowid)"""
-_BACK_TO_PURGE = f"""(NOT {MAY_BE_PURGED} OR EXISTS (SELECT 1 FROM records AS found INDEXED BY records_to_purge
+_IS_IN_PURGE_INDEX = f"""(NOT {MAY_BE_PURGED} OR EXISTS (SELECT 1 FROM records AS found INDEXED BY records_to_purge
     WHERE {MAY_BE_PURGED} AND found.place = looked_at.place AND found.rowid = looked_at.rowid))"""
-_LOOK = f"SELECT rowid, {_BACK_BY_KEY}, place, {_BACK_BY_PLACE}, {_BACK_TO_PURGE}, {_HEADER}, {VALUE_AND_HISTORY}"
-_LOOKED_AT = "FROM records AS looked_at NOT INDEXED WHERE rowid"
+_SCRUB_SELECT = (
+    f"SELECT rowid, {_ROW_IN_KEY_INDEX}, place, {_IS_IN_HASH_INDEX}, {_IS_IN_PURGE_INDEX}, "
+    f"{_HEADER}, {VALUE_AND_HISTORY}"
+)
+_SCRUB_FROM = "FROM records AS looked_at NOT INDEXED WHERE rowid"
 
-LOOK_AT_RECORDS = f"{_LOOK} {_LOOKED_AT} > ? ORDER BY rowid LIMIT ?"
-LOOK_AT_RECORD = f"{_LOOK} {_LOOKED_AT} = ?"
-LOOK_AT_RECORD_ALONE = f"SELECT rowid, NULL, place, 0, 0, {_HEADER}, {VALUE_AND_HISTORY} {_LOOKED_AT} = ?"
-NUMBERS_IN_TABLE = f"SELECT rowid, NULL {_LOOKED_AT} > ? ORDER BY rowid LIMIT ?"
-NUMBERS_IN_KEY_INDEX = f"SELECT rowid, key FROM records INDEXED BY {_KEY_INDEX} WHERE rowid > ? ORDER BY rowid LIMIT ?"
+SCRUB_RECORDS = f"{_SCRUB_SELECT} {_SCRUB_FROM} > ? ORDER BY rowid LIMIT ?"
+SCRUB_RECORD = f"{_SCRUB_SELECT} {_SCRUB_FROM} = ?"
+SCRUB_RECORD_WITHOUT_INDEXES = f"SELECT rowid, NULL, place, 0, 0, {_HEADER}, {VALUE_AND_HISTORY} {_SCRUB_FROM} = ?"
+ROWIDS_IN_TABLE = f"SELECT rowid, NULL {_SCRUB_FROM} > ? ORDER BY rowid LIMIT ?"
+ROWIDS_IN_KEY_INDEX = f"SELECT rowid, key FROM records INDEXED BY {_KEY_INDEX} WHERE rowid > ? ORDER BY rowid LIMIT ?"
 KEYS_AND_THEIR_ROWS = f"""SELECT looked_at.key, (SELECT 1 FROM records AS found NOT INDEXED
     WHERE found.rowid = looked_at.rowid)
     FROM records AS looked_at INDEXED BY {_KEY_INDEX} WHERE looked_at.key > ? ORDER BY looked_at.key LIMIT ?"""
 KEY_IN_INDEX = f"SELECT key FROM records INDEXED BY {_KEY_INDEX} WHERE rowid = ?"
-LOOK_AT_KEPT = f"""SELECT rowid, key, 0, {_HEADER_BEHIND_PROMISE}, value
+SCRUB_DISPLACED = f"""SELECT rowid, key, 0, {_HEADER_AFTER_PROMISE}, value
     FROM kept_aside NOT INDEXED WHERE rowid > ? ORDER BY rowid LIMIT ?"""
 DELETE_RECORD = "DELETE FROM records WHERE rowid = ?"
-SET_PLACE = "UPDATE records SET place = ? WHERE rowid = ?"
+SET_KEY_HASH = "UPDATE records SET place = ? WHERE rowid = ?"

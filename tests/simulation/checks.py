@@ -7,7 +7,7 @@ from itertools import count
 from typing import TYPE_CHECKING
 
 from kvstore.cluster.model.locks.vote import Voted
-from kvstore.storage.fences import joined
+from kvstore.storage.fences import merge_fences
 from kvstore.tools.verify.checkers import registers
 from kvstore.tools.verify.verdict import Verdict
 from tests.simulation import weak_races
@@ -194,7 +194,7 @@ def _fences_hold(world: World, key: str, operations: list[Operation]) -> None:
     if known and final is not None:
         lock = key.removeprefix("under-")
         highest = max(fence for fence, _ in known)
-        if (joined(final.fences, None) or {}).get(lock, 0) < highest:
+        if (merge_fences(final.fences, None) or {}).get(lock, 0) < highest:
             raise Violation(f"{key} has forgotten the fence {highest} of {lock}: {final.fences}")
     elif known:
         raise Violation(f"{key} is gone, with the fence {max(known)[0]}")

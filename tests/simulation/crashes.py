@@ -21,7 +21,7 @@ from kvstore.cluster.rebalancing.epoch_metadata import TOPOLOGY
 from kvstore.cluster.rebalancing.stream import STREAMED
 from kvstore.cluster.rebalancing.topology_register import CELL, _cell_of, _decode_votes
 from kvstore.cluster.runtime.tasks import until
-from kvstore.storage.engine import Batch
+from kvstore.storage.engine import StorageBatch
 from tests.simulation.campaign import VIOLATED
 from tests.simulation.journal import Violation
 from tests.simulation.machine import Machine
@@ -161,14 +161,14 @@ class Crash:
     def _somebody(self) -> int:
         return next((one.host for one in self._world.members if one.process and not one.process.is_outside), 0)
 
-    def _watch(self, machine: Machine, what: Batch | Topology) -> None:
-        moments = self._moments(machine, what) if isinstance(what, Batch) else {f"{what.last_move.phase}-chosen"}
+    def _watch(self, machine: Machine, what: StorageBatch | Topology) -> None:
+        moments = self._moments(machine, what) if isinstance(what, StorageBatch) else {f"{what.last_move.phase}-chosen"}
         if self._moment in moments - self._seen:  # before it can tell anybody
             self._world.loop.call_soon(self._kill, context=machine.outside)
         self._seen |= moments
 
-    def _moments(self, machine: Machine, batch: Batch) -> set[str]:
-        facts = batch.facts
+    def _moments(self, machine: Machine, batch: StorageBatch) -> set[str]:
+        facts = batch.metadata
         moments = set()
         if CELL in facts and (following := _cell_of(_decode_votes(facts[CELL])[1].record).following):
             moments.add(f"{following.last_move.phase}-proposed")

@@ -20,7 +20,7 @@ from kvstore.cluster.node import ClusterNode
 from kvstore.cluster.runtime.tasks import Tasks
 from kvstore.server.config.node_config import NodeConfig, load_config
 from kvstore.server.node.membership_state import Standing
-from kvstore.storage.engine import Batch, CommitFailed, DiskFull
+from kvstore.storage.engine import CommitFailed, OutOfDiskSpace, StorageBatch
 from kvstore.storage.group_commit import GroupCommit
 from tests.simulation.loop import WALL_START_MS, Life, SimulationLoop
 from tests.simulation.network import ADDRESS, FIRST_PORT, Network, SimulatedTransport
@@ -74,7 +74,7 @@ class Disk(MemoryEngine):
     machine: Machine | None = None
     """None for a copy's: what is written there is of no concern to the cluster."""
 
-    async def _commit(self, batch: Batch, previous: asyncio.Task[None] | None) -> None:
+    async def _commit(self, batch: StorageBatch, previous: asyncio.Task[None] | None) -> None:
         await super()._commit(batch, previous)
         if self.machine is not None:
             self.machine.committed(batch)
@@ -126,7 +126,7 @@ class Process:
         await self.engine.open()
         try:
             await standing.find(place, self.clock.wall_ms(), admitted_to)
-        except (CommitFailed, DiskFull) as error:
+        except (CommitFailed, OutOfDiskSpace) as error:
             self._commit_failed(error)
             return
         if not standing.is_joining:
@@ -238,7 +238,7 @@ class Machine:
         self.outside = Life("the world", network.loop).context
         self.forgot_s: list[float] = []
         """When it lost its memory, or some of it."""
-        self.told: Callable[[Machine, Batch], None] = lambda machine, batch: None
+        self.told: Callable[[Machine, StorageBatch], None] = lambda machine, batch: None
         self.entered: Callable[[Machine, Topology], None] = lambda machine, topology: None
 
     def config(self) -> NodeConfig:
@@ -285,7 +285,7 @@ class Machine:
     async def _commit_delay(self) -> None:
         await asyncio.sleep(self.commit_s * (0.5 + self.random.random()))
 
-    def committed(self, batch: Batch) -> None:
+    def committed(self, batch: StorageBatch) -> None:
         """A transaction of its process is on disk."""
         self.told(self, batch)
 

@@ -26,7 +26,7 @@ async def write_behind_the_stream(world: World) -> None:
     operator = await _begin(world)
     heir = world.machines[1]
     await operator.commit(0, [Replace("n0", "n1")])
-    await world.until(lambda: STREAMED in heir.folder.facts, WITHIN_S, "the stream has begun")
+    await world.until(lambda: STREAMED in heir.folder.metadata, WITHIN_S, "the stream has begun")
     heir.kill("in the middle of its stream")
     await _write_all(operator, 0, "behind")
 

@@ -186,7 +186,7 @@ class Trouble:
         self._say(f"{absent.name} is killed, and {traveller.name} is copied", "killed before a travel in time")
         absent.kill("kill -9")
         await self._for(random.expovariate(1 / options.down_s))
-        known = commits_heard(PeerMemory(witness.folder.facts.get(PEERS)), topology.by_name[traveller.name].node_id)
+        known = commits_heard(PeerMemory(witness.folder.metadata.get(PEERS)), topology.by_name[traveller.name].node_id)
         has_forgotten = any(when_s >= began_s for when_s, _, _ in world.forgotten)
         is_as_before = not has_forgotten and world.topology is topology
         if known > copy.commit_sequence and is_as_before and traveller.process and witness.process:

@@ -33,7 +33,7 @@ from kvstore.cluster.model.intents import DECISION_TYPE, Applied, decision_of, i
 from kvstore.cluster.protocol.messages import Accept, AcceptMany, Request, UnderEpoch
 from kvstore.cluster.transactions import priority_lock
 from kvstore.storage.ballot import NONE
-from kvstore.storage.engine import Batch
+from kvstore.storage.engine import StorageBatch
 from kvstore.storage.keyspace import partition_of
 from kvstore.storage.record import Record
 from tests.simulation.checks import Locks, Votes, judge
@@ -98,7 +98,7 @@ class World:
     is_rolled_back: bool = False
     """Whether a node has an older copy of its folder, and has not noticed yet."""
     script: Script | None = None
-    watch: Callable[[Machine, Batch | Topology], None] = lambda machine, what: None
+    watch: Callable[[Machine, StorageBatch | Topology], None] = lambda machine, what: None
     """Is told of what a machine has committed, and of each epoch that it enters."""
 
     def __post_init__(self) -> None:
@@ -207,15 +207,15 @@ class World:
         self.epochs.entered(machine.name, topology, self.loop.time())
         self.watch(machine, topology)
 
-    def _committed(self, machine: Machine, batch: Batch) -> None:
+    def _committed(self, machine: Machine, batch: StorageBatch) -> None:
         self.watch(machine, batch)
         note = self.journal.values
         self.trace.note(
-            self.loop.time(), f"{machine.name} commits {len(batch.states)}+{len(batch.keep)}+{len(batch.hints)}"
+            self.loop.time(), f"{machine.name} commits {len(batch.states)}+{len(batch.displaced)}+{len(batch.hints)}"
         )
         for key, state in batch.states.items():
             self._note_value(note, key, state.record)
-        for (key, _), record in batch.keep.items():
+        for (key, _), record in batch.displaced.items():
             self._note_value(note, key, record)
 
     def _note_value(self, values: dict[tuple[str, int], str], key: bytes, record: Record | None) -> None:

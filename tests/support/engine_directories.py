@@ -10,7 +10,7 @@ from pathlib import Path
 from hypothesis import strategies as st
 
 from kvstore.storage.ballot import BALLOT_MAX
-from kvstore.storage.engine import Engine
+from kvstore.storage.engine import StorageEngine
 from kvstore.storage.record import Record, ReplicaState
 from kvstore.storage.sqlite.engine import SqliteEngine
 from tests.support.memory_engine import MemoryEngine, MemoryFolder
@@ -23,10 +23,10 @@ class Folders:
         self.kind = kind
         self._root = root
         self._memory: dict[str, MemoryFolder] = {}
-        self._made: list[Engine] = []
+        self._made: list[StorageEngine] = []
 
-    def engine(self, name: str = "folder") -> Engine:
-        engine: Engine
+    def engine(self, name: str = "folder") -> StorageEngine:
+        engine: StorageEngine
         if self.kind == "sqlite":
             engine = SqliteEngine(self._root / name)
         else:
@@ -34,12 +34,12 @@ class Folders:
         self._made.append(engine)
         return engine
 
-    async def opened(self, name: str = "folder") -> Engine:
+    async def opened(self, name: str = "folder") -> StorageEngine:
         engine = self.engine(name)
         await engine.open()
         return engine
 
-    async def rot(self, engine: Engine, key: bytes) -> None:
+    async def rot(self, engine: StorageEngine, key: bytes) -> None:
         """Changes what the closed engine's folder holds of the key, without its checksum."""
         if isinstance(engine, MemoryEngine):
             engine.damage(key, "rotten")
@@ -49,17 +49,17 @@ class Folders:
             assert changed.rowcount == 1
         database.close()
 
-    async def lose_leaves(self, engine: Engine) -> None:
+    async def lose_leaves(self, engine: StorageEngine) -> None:
         """Rots what the closed engine's folder holds of the hash trees."""
         if isinstance(engine, MemoryEngine):
-            engine.folder.leaves_are_lost = True
+            engine.folder.leaves_are_corrupt = True
             return
         with sqlite3.connect(self._root / "folder" / "kvstore.db") as database:
             changed = database.execute("UPDATE tree_journal SET changes = zeroblob(length(changes))")
             assert changed.rowcount >= 1
         database.close()
 
-    async def rot_hint(self, engine: Engine, number: int) -> None:
+    async def rot_hint(self, engine: StorageEngine, number: int) -> None:
         """Changes a hint in the closed engine's folder, without its checksum."""
         if isinstance(engine, MemoryEngine):
             engine.folder.damaged_hints[number] = "rotten"

@@ -14,27 +14,27 @@ from types import MappingProxyType
 
 from kvstore.storage.ballot import NONE
 from kvstore.storage.engine import (
-    CUT_SHORT_FACT,
-    Batch,
+    LOG_TRUNCATED_METADATA,
     CommitFailed,
-    Damaged,
-    DiskFull,
-    FolderDamaged,
-    FolderLocked,
+    CorruptRow,
+    CorruptState,
+    DataDirectoryCorrupt,
+    DataDirectoryLocked,
     HintPage,
-    Rot,
-    Row,
+    OutOfDiskSpace,
     RowPage,
+    RowSummary,
     ScanEntry,
     ScanPage,
     ScrubPage,
+    StorageBatch,
     StorageError,
 )
-from kvstore.storage.fences import digest_of
+from kvstore.storage.fences import fences_digest
 from kvstore.storage.keyspace import hash_of
 from kvstore.storage.record import Hint, Record, ReplicaState
-from kvstore.storage.request_log import digest_of_log
-from kvstore.storage.sqlite.rows import shown
+from kvstore.storage.request_log import request_log_digest
+from kvstore.storage.sqlite.rows import format_key
 
 _NEVER_HEARD_OF = ReplicaState()
 
@@ -53,11 +53,11 @@ class MemoryFolder:
 
     incarnation: str = field(default_factory=_new_incarnation)
     commit_sequence: int = 0
-    facts: dict[str, bytes] = field(default_factory=dict)
+    metadata: dict[str, bytes] = field(default_factory=dict)
     states: dict[bytes, ReplicaState] = field(default_factory=dict)
-    kept_aside: dict[tuple[bytes, int], Record] = field(default_factory=dict)
+    displaced_writes: dict[tuple[bytes, int], Record] = field(default_factory=dict)
     leaves: dict[int, int] = field(default_factory=dict)
-    leaves_are_lost: bool = False
+    leaves_are_corrupt: bool = False
     """Set by a test: what is on disk of the leaves has rotted."""
     hints: dict[int, Hint] = field(default_factory=dict)
     numbers: dict[bytes, int] = field(default_factory=dict)
@@ -66,16 +66,16 @@ class MemoryFolder:
     """Keys whose row has rotted, with the reason; writing the key anew mends it."""
     damaged_hints: dict[int, str] = field(default_factory=dict)
     """Hints that have rotted, with the reason."""
-    was_cut_short: str | None = None
-    """Set by a test that takes commits away; None again once the fact CUT_SHORT_FACT is written empty."""
+    log_truncation_reason: str | None = None
+    """Set by a test that takes commits away; None again once the fact LOG_TRUNCATED_METADATA is written empty."""
     condemned: str | None = None
     """Why it must not be opened again."""
     bytes_free: int = 1 << 40
-    """Room on the disk; a write into less than none of it fails with DiskFull."""
+    """Room on the disk; a write into less than none of it fails with OutOfDiskSpace."""
     bytes_total: int = 1 << 40
     in_use: bool = False
 
-    def apply(self, batch: Batch) -> None:
+    def apply(self, batch: StorageBatch) -> None:
         """Commits the batch, all of it at once."""
         self.states.update((key, _as_stored(state)) for key, state in batch.states.items())
         for key in batch.states:
@@ -83,22 +83,22 @@ class MemoryFolder:
             self.damaged.pop(key, None)
         for key in batch.drop:
             self.remove(key)
-        if batch.leaves_are_all:
+        if batch.replaces_all_leaves:
             self.leaves.clear()
-            self.leaves_are_lost = False
-        if not self.leaves_are_lost:
+            self.leaves_are_corrupt = False
+        if not self.leaves_are_corrupt:
             self.leaves.update(batch.leaves)
         self.hints.update(batch.hints)
         for number in batch.drop_hints:
             self.hints.pop(number, None)
         for number in (*batch.hints, *batch.drop_hints):
             self.damaged_hints.pop(number, None)
-        self.kept_aside.update(batch.keep)
-        for kept in batch.forget:
-            self.kept_aside.pop(kept, None)
-        self.facts.update(batch.facts)
-        if batch.facts.get(CUT_SHORT_FACT) == b"":
-            self.was_cut_short = None
+        self.displaced_writes.update(batch.displaced)
+        for kept in batch.drop_displaced:
+            self.displaced_writes.pop(kept, None)
+        self.metadata.update(batch.metadata)
+        if batch.metadata.get(LOG_TRUNCATED_METADATA) == b"":
+            self.log_truncation_reason = None
         self.commit_sequence += 1
 
     def number_of(self, key: bytes) -> int:
@@ -142,33 +142,35 @@ class MemoryEngine:
         return self.folder.commit_sequence
 
     @property
-    def facts(self) -> Mapping[str, bytes]:
+    def metadata(self) -> Mapping[str, bytes]:
         """See Engine."""
-        return MappingProxyType(self.folder.facts)
+        return MappingProxyType(self.folder.metadata)
 
     async def open(self) -> None:
         """See Engine."""
         if self.folder.in_use:
-            raise FolderLocked("another engine uses this folder; nothing was touched. Close or crash it first")
+            raise DataDirectoryLocked("another engine uses this folder; nothing was touched. Close or crash it first")
         if self.folder.condemned is not None:
-            raise FolderDamaged(f"this folder was found to be damaged when it was last used: {self.folder.condemned}")
+            raise DataDirectoryCorrupt(
+                f"this folder was found to be damaged when it was last used: {self.folder.condemned}"
+            )
         self.folder.in_use = True
         self._unusable = None
-        if not self.folder.leaves_are_lost:
+        if not self.folder.leaves_are_corrupt:
             self._leaves = {leaf: total for leaf, total in self.folder.leaves.items() if total}
 
-    async def write(self, batch: Batch) -> None:
+    async def write(self, batch: StorageBatch) -> None:
         """See Engine. In a task of its own, because cancelling the caller must not undo it."""
         self._refuse_if_unusable()
         self._last_write = asyncio.get_running_loop().create_task(self._commit(batch, self._last_write))
         await asyncio.shield(self._last_write)
 
-    async def load(self, keys: Sequence[bytes]) -> dict[bytes, ReplicaState | Damaged]:
+    async def load(self, keys: Sequence[bytes]) -> dict[bytes, ReplicaState | CorruptState]:
         """See Engine."""
         self._refuse_if_unusable()
         damaged = self.folder.damaged
         return {
-            key: Damaged(damaged[key]) if key in damaged else self.folder.states.get(key, _NEVER_HEARD_OF)
+            key: CorruptState(damaged[key]) if key in damaged else self.folder.states.get(key, _NEVER_HEARD_OF)
             for key in keys
         }
 
@@ -177,7 +179,9 @@ class MemoryEngine:
         self._refuse_if_unusable()
         records = {key: self.folder.states.get(key, _NEVER_HEARD_OF).record for key in keys}
         damaged = self.folder.damaged
-        return [ScanEntry.of(key, one, values=False) for key, one in records.items() if one and key not in damaged]
+        return [
+            ScanEntry.from_record(key, one, values=False) for key, one in records.items() if one and key not in damaged
+        ]
 
     async def scan(
         self, prefix: bytes, after: bytes | None, limit: int, values: bool, value_bytes_max: int
@@ -196,21 +200,21 @@ class MemoryEngine:
             if len(entries) >= limit or (values and entries and value_bytes >= value_bytes_max):
                 return ScanPage(entries, complete=False)
             if record is None or reason is not None:
-                raise StorageError(f"the listing can't go on at key {shown(key)}: {reason}")
-            entry = ScanEntry.of(key, record, values)
+                raise StorageError(f"the listing can't go on at key {format_key(key)}: {reason}")
+            entry = ScanEntry.from_record(key, record, values)
             entries.append(entry)
             value_bytes += entry.size
         return ScanPage(entries, complete=True)
 
-    async def kept_aside(self) -> dict[tuple[bytes, int], Record]:
+    async def displaced_writes(self) -> dict[tuple[bytes, int], Record]:
         """See Engine."""
         self._refuse_if_unusable()
-        return dict(self.folder.kept_aside)
+        return dict(self.folder.displaced_writes)
 
     @property
-    def was_cut_short(self) -> str | None:
+    def log_truncation_reason(self) -> str | None:
         """See Engine."""
-        return self.folder.was_cut_short
+        return self.folder.log_truncation_reason
 
     @property
     def leaves(self) -> Mapping[int, int]:
@@ -218,30 +222,30 @@ class MemoryEngine:
         return self._leaves
 
     @property
-    def leaves_are_lost(self) -> bool:
+    def leaves_are_corrupt(self) -> bool:
         """See Engine."""
-        return self.folder.leaves_are_lost
+        return self.folder.leaves_are_corrupt
 
     async def keys(self, after: bytes, limit: int) -> list[bytes]:
         """See Engine."""
         self._refuse_if_unusable()
         return sorted(key for key in {*self.folder.states, *self.folder.damaged} if key > after)[:limit]
 
-    async def rows(self, first: int, behind: int, after: tuple[int, bytes] | None, limit: int) -> RowPage:
+    async def rows(self, start: int, end: int, after: tuple[int, bytes] | None, limit: int) -> RowPage:
         """See Engine."""
         self._refuse_if_unusable()
         places = sorted(
             (place, key)
             for key in self.folder.states
-            if first <= (place := hash_of(key)) < behind and (after is None or (place, key) > after)
+            if start <= (place := hash_of(key)) < end and (after is None or (place, key) > after)
         )
         rows = [_row_of(key, self.folder.states[key]) for _, key in places[:limit]]
         return RowPage(rows, complete=len(places) <= limit)
 
-    async def weigh(self, first: int, behind: int) -> tuple[int, int]:
+    async def estimate_size(self, start: int, end: int) -> tuple[int, int]:
         """See Engine."""
         self._refuse_if_unusable()
-        records = {key: state.record for key, state in self.folder.states.items() if first <= hash_of(key) < behind}
+        records = {key: state.record for key, state in self.folder.states.items() if start <= hash_of(key) < end}
         sizes = [len(key) + len(one.value) for key, one in records.items() if one is not None and one.value is not None]
         return len(sizes), sum(sizes)
 
@@ -253,9 +257,9 @@ class MemoryEngine:
         moments = [(entry.key, entry.record.expires_at_ms) for entry in page.entries]
         return [one for one in moments if from_ms <= one[1] <= until_ms][:limit]
 
-    async def purgeable(self, first: int, behind: int, ballot_max: int, expired_before_ms: int) -> list[bytes]:
+    async def purgeable(self, start: int, end: int, ballot_max: int, expired_before_ms: int) -> list[bytes]:
         """See Engine."""
-        page = await self.rows(first, behind, None, len(self.folder.states))
+        page = await self.rows(start, end, None, len(self.folder.states))
         return [
             row.key
             for row in page.rows
@@ -272,13 +276,13 @@ class MemoryEngine:
         size = 0
         for number in sorted(number for number in self.folder.hints if number > after):
             if len(found) >= limit or (found and size >= value_bytes_max):
-                return HintPage(found, complete=False, damaged=damaged)
+                return HintPage(found, complete=False, corrupt=damaged)
             if number in self.folder.damaged_hints:
                 damaged[number] = self.folder.damaged_hints[number]
                 continue
             found[number] = self.folder.hints[number]
             size += len(found[number].record.value or b"")
-        return HintPage(found, complete=True, damaged=damaged)
+        return HintPage(found, complete=True, corrupt=damaged)
 
     async def scrub(self, after: int, limit: int) -> ScrubPage:
         """See Engine."""
@@ -287,17 +291,17 @@ class MemoryEngine:
         rows = sorted(number for number in keys if number > after)
         some = rows[:limit]
         damaged = self.folder.damaged
-        rotten = [Rot(row, keys[row], damaged[keys[row]]) for row in some if keys[row] in damaged]
+        rotten = [CorruptRow(row, keys[row], damaged[keys[row]]) for row in some if keys[row] in damaged]
         if len(rows) > limit:
             return ScrubPage(len(some), rotten, some[-1])
         rotten += [
-            Rot(0, self.folder.hints[number].key, reason)
+            CorruptRow(0, self.folder.hints[number].key, reason)
             for number, reason in sorted(self.folder.damaged_hints.items())
         ]
-        others = len(self.folder.kept_aside) + len(self.folder.hints)
+        others = len(self.folder.displaced_writes) + len(self.folder.hints)
         return ScrubPage(len(some) + others, rotten, None)
 
-    async def mend(self, rows: Sequence[int]) -> None:
+    async def repair_rows(self, rows: Sequence[int]) -> None:
         """See Engine."""
         self._refuse_if_unusable()
         still = [key for key in self.folder.damaged if self.folder.number_of(key) in rows]
@@ -305,7 +309,7 @@ class MemoryEngine:
             self.folder.remove(key)
         self.folder.commit_sequence += bool(still)
 
-    async def pack(self, left: range | None, limit: int) -> range:
+    async def compact(self, remaining: range | None, limit: int) -> range:
         """See Engine. There are no gaps."""
         self._refuse_if_unusable()
         return range(0)
@@ -323,7 +327,7 @@ class MemoryEngine:
         """See Engine. There is none."""
         return 0
 
-    def condemn(self, reason: str) -> None:
+    def mark_corrupt(self, reason: str) -> None:
         """See Engine."""
         self.folder.condemned = reason
 
@@ -350,13 +354,13 @@ class MemoryEngine:
         """Rots the row of a key: it loads as Damaged, and a scan that meets it fails, until it is written anew."""
         self.folder.damaged[key] = reason
 
-    async def _commit(self, batch: Batch, previous: asyncio.Task[None] | None) -> None:
+    async def _commit(self, batch: StorageBatch, previous: asyncio.Task[None] | None) -> None:
         if previous is not None and not previous.done():  # its caller was cancelled, it was not
             await asyncio.wait([previous])
         await self._commit_delay()
         self._refuse_if_unusable()
         if self.folder.bytes_free <= 0:
-            raise DiskFull("there is no room on this disk; nothing was written")
+            raise OutOfDiskSpace("there is no room on this disk; nothing was written")
         if self._failing is None:
             self.folder.apply(batch)
             return
@@ -378,16 +382,16 @@ class MemoryEngine:
 
 def _as_stored(state: ReplicaState) -> ReplicaState:
     """Without the floor, which is not a row's but a partition's."""
-    return ReplicaState(state.promised, state.record) if state.floor else state
+    return ReplicaState(state.promised, state.record) if state.watermark else state
 
 
-def _row_of(key: bytes, state: ReplicaState) -> Row:
+def _row_of(key: bytes, state: ReplicaState) -> RowSummary:
     record = state.record
     if record is None:
-        return Row(key, state.promised, NONE, NONE, False, 0)
+        return RowSummary(key, state.promised, NONE, NONE, False, 0)
     is_tombstone = record.value is None
-    fences = digest_of(record.fences)
-    return Row(
+    fences = fences_digest(record.fences)
+    return RowSummary(
         key,
         state.promised,
         record.ballot,
@@ -395,5 +399,5 @@ def _row_of(key: bytes, state: ReplicaState) -> Row:
         is_tombstone,
         record.expires_at_ms,
         fences,
-        digest_of_log(record.requests),
+        request_log_digest(record.requests),
     )

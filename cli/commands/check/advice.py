@@ -12,13 +12,13 @@ from kvstore.api.addresses import without_user
 from kvstore.cli.commands.check.diagnosis import Diagnosis
 from kvstore.cli.commands.check.other_replicas import Others
 from kvstore.cluster.recovery import quarantine
-from kvstore.storage.sqlite.checking.files import MEMORY_NAMES
-from kvstore.storage.sqlite.checking.findings import Part
+from kvstore.storage.sqlite.checking.files import STATE_FILE_NAMES
+from kvstore.storage.sqlite.checking.findings import StoragePart
 from kvstore.storage.sqlite.data_directory import RESERVE_NAME
 
 IN_PLACE_MAX = 100
 """A node settles some damaged keys a second; with more it is quicker to learn all anew."""
-WITHOUT_DATA = (Part.SUMS, Part.RESERVE)
+WITHOUT_DATA = (StoragePart.SUMS, StoragePart.RESERVE)
 SETTLING_S = 10
 """For a node to meet the others, and for one round that fails."""
 
@@ -41,7 +41,7 @@ class Advice(NamedTuple):
 def advise(diagnosis: Diagnosis, others: Others) -> Advice:
     """Of any folder, a sound one too."""
     advice = _for_the_database(diagnosis, others)
-    if diagnosis.has_left or all(one.part is not Part.RESERVE for one in diagnosis.findings):
+    if diagnosis.has_left or all(one.part is not StoragePart.RESERVE for one in diagnosis.findings):
         return advice
     move = f"(cd {shlex.quote(str(diagnosis.folder.absolute()))} && mv {RESERVE_NAME} {RESERVE_NAME}.damaged)"
     return advice._replace(steps=(Step("Test the disk, and move the reserve aside:", move), *advice.steps))
@@ -71,7 +71,7 @@ def _for_the_database(diagnosis: Diagnosis, others: Others) -> Advice:
         )
         return Advice("restore", outlook, tuple(_restore(diagnosis, len(topology.members))))
     risk = "Only weak and eventual writes that had reached no other node are lost."
-    if len(findings) <= IN_PLACE_MAX and all(one.part is Part.ROW and one.key for one in findings):
+    if len(findings) <= IN_PLACE_MAX and all(one.part is StoragePart.ROW and one.key for one in findings):
         outlook = f"The node mends these records by itself, from the other replicas. {risk}"
         return Advice("start", outlook, tuple(_in_place(diagnosis, others)))
     outlook = f"This database can't be trusted; the node learns all its keys anew from the other replicas. {risk}"
@@ -121,7 +121,7 @@ def _absent(diagnosis: Diagnosis, others: Others) -> str:
 def _set_aside(folder: Path) -> Iterator[Step]:
     """Inside the folder, which may be a mount point, and keeps its owner so."""
     aside = next(name for number in count(1) if not (folder / (name := f"damaged-{number}")).exists())
-    if names := " ".join(name for name in MEMORY_NAMES if (folder / name).exists()):
+    if names := " ".join(name for name in STATE_FILE_NAMES if (folder / name).exists()):
         command = f"(cd {shlex.quote(str(folder.absolute()))} && mkdir {aside} && mv {names} {aside}/)"
         yield Step("Move the damaged files aside, and keep them until nothing is missed:", command)
 

@@ -15,9 +15,9 @@ from kvstore.cli.common.options import common_options
 from kvstore.cli.common.output import show_fields, wants_json
 from kvstore.cli.common.progress import ProgressDisplay
 from kvstore.cli.common.signals import run
-from kvstore.storage.engine import FolderLocked, FolderUnusable
-from kvstore.storage.shared_file.schema import is_ours as is_embedded
-from kvstore.storage.sqlite.checking.files import HEADER_BYTES, MEMORY_NAMES, is_of_a_node, read
+from kvstore.storage.engine import DataDirectoryLocked, DataDirectoryUnusable
+from kvstore.storage.shared_file.schema import is_shared_file as is_embedded
+from kvstore.storage.sqlite.checking.files import HEADER_BYTES, STATE_FILE_NAMES, is_data_directory, read_file
 from kvstore.storage.sqlite.data_directory import DATABASE_NAME
 
 _WANTED = "name the folder that the node has as --data"
@@ -39,12 +39,12 @@ def check_command(choices: CliOptions, folder: Path) -> ExitCode:
     folder = Path(os.path.expanduser(folder))
     try:
         if (reason := _why_no_folder(folder)) is not None:
-            raise FolderUnusable(reason)
+            raise DataDirectoryUnusable(reason)
         with ProgressDisplay() as progress:
             found = diagnosis.diagnose(folder, partial(_show, progress))
-    except FolderLocked as error:
+    except DataDirectoryLocked as error:
         raise CommandFailed(f"{error}; stop it first, or ask it with `kvstore status`", ExitCode.USAGE) from None
-    except FolderUnusable as error:
+    except DataDirectoryUnusable as error:
         raise CommandFailed(str(error), ExitCode.USAGE) from None
     except OSError as error:
         hint = "run this as the node's user" if isinstance(error, PermissionError) else "nothing was checked"
@@ -68,12 +68,12 @@ def _why_no_folder(path: Path) -> str | None:
     if not path.exists():
         return f"{path} does not exist; {_WANTED}"
     file = path / DATABASE_NAME if path.is_dir() else path
-    if is_embedded(read(file, HEADER_BYTES)):
+    if is_embedded(read_file(file, HEADER_BYTES)):
         return f"{file} is an embedded store (--file), which verifies each value as it is read, not a node's folder"
     if not path.is_dir():
-        meant = _line("check", path.parent) if path.name in MEMORY_NAMES else _line("backup check", path)
+        meant = _line("check", path.parent) if path.name in STATE_FILE_NAMES else _line("backup check", path)
         return f"{path} is a file, not a node's folder. Did you mean: {meant}"
-    if is_of_a_node(path):
+    if is_data_directory(path):
         return None
     if below := sorted(one for one in path.iterdir() if os.access(one / DATABASE_NAME, os.F_OK)):
         return f"{path} holds the folders of nodes; check each:" + "".join(

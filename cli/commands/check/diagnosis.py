@@ -14,7 +14,7 @@ from kvstore.cluster.recovery.startup_check import RECOVERY
 from kvstore.cluster.replica.hash_trees import LEAVES, HashTrees, digest
 from kvstore.server.node.cluster_identity import MEMBER
 from kvstore.storage.keyspace import hash_of
-from kvstore.storage.sqlite.checking.findings import Finding, Part
+from kvstore.storage.sqlite.checking.findings import CorruptionFinding, StoragePart
 from kvstore.storage.sqlite.checking.inspection import STEP_ROWS, Inspection, OnProgress
 
 
@@ -28,7 +28,7 @@ class Diagnosis:
     has_left: bool
     is_recovering: bool
     rows: int
-    findings: list[Finding]
+    findings: list[CorruptionFinding]
 
     @property
     def keys(self) -> list[bytes]:
@@ -55,21 +55,21 @@ def diagnose(folder: Path, on_progress: OnProgress) -> Diagnosis:
     """Raises what Inspection.run does."""
     inspection = Inspection(folder, on_progress)
     with inspection.run():
-        facts = inspection.facts
+        facts = inspection.metadata
         findings = inspection.findings
         topology = decode_topology(facts[TOPOLOGY]) if TOPOLOGY in facts else None
         is_recovering = bool(facts.get(RECOVERY))
         if noted := facts.get(QUARANTINE):
             what = "the node found the record damaged, and has not learned it anew yet"
-            findings += [Finding(Part.ROW, what, key) for key in msgspec.msgpack.decode(noted)]
-        if topology and not is_recovering and all(one.part is Part.RESERVE for one in findings):
+            findings += [CorruptionFinding(StoragePart.ROW, what, key) for key in msgspec.msgpack.decode(noted)]
+        if topology and not is_recovering and all(one.part is StoragePart.RESERVE for one in findings):
             findings += _lost_rows(inspection, topology.partitions, on_progress)
     name = facts.get(MEMBER, b"").decode() or None
     has_left = topology is not None and NODE_ID in facts and int(facts[NODE_ID]) not in topology.by_node_id
     return Diagnosis(folder, name, topology, has_left, is_recovering, inspection.rows, findings)
 
 
-def _lost_rows(inspection: Inspection, partitions: int, on_progress: OnProgress) -> list[Finding]:
+def _lost_rows(inspection: Inspection, partitions: int, on_progress: OnProgress) -> list[CorruptionFinding]:
     """A row that is gone, or is back as it once was, fails no checksum; but its sum was written with it."""
     trees = HashTrees(partitions, inspection.leaves)
     for done, (key, ballot, fences) in enumerate(inspection.versions()):
@@ -79,4 +79,4 @@ def _lost_rows(inspection: Inspection, partitions: int, on_progress: OnProgress)
     on_progress("sums", inspection.rows, inspection.rows)
     differing = sum(trees.sum_of(leaf) != 0 for leaf in range(partitions * LEAVES))
     what = f"rows are missing or out of date, at least {differing:,}: they don't add up to the sums written with them"
-    return [Finding(Part.ROW, what)] if differing else []
+    return [CorruptionFinding(StoragePart.ROW, what)] if differing else []

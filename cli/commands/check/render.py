@@ -26,7 +26,7 @@ def report_of(diagnosis: Diagnosis, others: Others, advice: Advice) -> dict[str,
         "node": diagnosis.name,
         "cluster_id": diagnosis.topology and diagnosis.topology.cluster_id,
         "rows": diagnosis.rows,
-        "findings": [{"part": one.part, "key": _text(one.key), "what": one.what} for one in diagnosis.findings],
+        "findings": [{"part": one.part, "key": _text(one.key), "what": one.description} for one in diagnosis.findings],
         "complete": len(diagnosis.findings) < FINDINGS_MAX,
         "others": [
             {"member": name, "shared_partitions": shared.get(name), "state": others.state_of(name)}

@@ -102,7 +102,7 @@ class ReplicaInspector:
         copies = []
         for node_id, answer in answers.items():
             record = visible(answer.record) if isinstance(answer, Held) else None
-            entry = ScanEntry.of(key, record, values=True) if record is not None and record.version else None
+            entry = ScanEntry.from_record(key, record, values=True) if record is not None and record.version else None
             copies.append(_copy(topology.name_of(node_id), answer, entry, now_ms))
         return compare(key, partition, copies)
 

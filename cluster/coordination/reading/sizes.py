@@ -111,7 +111,7 @@ class ValueSizes:
             if (state := self._parts.replica.peek(key)) is None:
                 cold.append(key)
             elif state.record is not None:
-                entries.append(ScanEntry.of(key, state.record, values=False))
+                entries.append(ScanEntry.from_record(key, state.record, values=False))
         cold = [key for key in cold if not self._cache.ever_held.is_new(key)]
         try:
             return entries + await self._parts.engine.describe(cold) if cold else entries

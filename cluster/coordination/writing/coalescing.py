@@ -184,7 +184,7 @@ def logged_run(
 
     key = writes[0][0].changes[writes[0][1]][0]
     batch = ChangeBatch(((key, SETTLE),), majority, min(one.deadline_s for one, _ in together), ended, is_folded=True)
-    return (batch, 0), record.under(prepared.ballot, weak=False), count
+    return (batch, 0), record.with_ballot(prepared.ballot, weak=False), count
 
 
 def _tell_in_doubt(write: PendingWrite, outcome: Outcome) -> None:

@@ -19,7 +19,7 @@ from typing import Annotated
 
 import msgspec
 
-from kvstore.storage.record import Number
+from kvstore.storage.record import NonNegativeInt64
 
 NAME_BYTES_MAX = 256
 OWNER_BYTES_MAX = 256
@@ -57,7 +57,7 @@ class Grant(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     owner: str
     token: bytes
-    fence: Number
+    fence: NonNegativeInt64
     ttl_ms: int
     renewals: int = 0
 
@@ -70,12 +70,12 @@ class Grant(msgspec.Struct, frozen=True, array_like=True, gc=False):
 class LockState(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """What the register holds."""
 
-    fence: Number = 0
+    fence: NonNegativeInt64 = 0
     """The highest that was ever granted."""
     permits: int = 1
     """How many may hold it, as the first of those that hold it now has asked for."""
     grants: tuple[Grant, ...] = ()
-    recent: tuple[Number, ...] = ()
+    recent: tuple[NonNegativeInt64, ...] = ()
     """The fences granted last, the oldest first: RECENT_MAX of them, or all."""
 
     def of_token(self, token: bytes) -> Grant | None:

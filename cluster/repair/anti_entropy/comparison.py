@@ -41,7 +41,7 @@ from kvstore.cluster.repair.anti_entropy.stats import Ledger
 from kvstore.cluster.replica.hash_trees import LEAVES, MASK, pack, pages_of, unpack
 from kvstore.cluster.runtime.workers import work_on_all
 from kvstore.storage.ballot import NONE
-from kvstore.storage.engine import Row, StorageError
+from kvstore.storage.engine import RowSummary, StorageError
 
 ROWS_MAX = 2_000
 """Rows in one reply: with the longest keys, 2 MiB. The next round brings the rest."""
@@ -198,7 +198,7 @@ class Comparing:
         else:
             reply = self._roots(request) if isinstance(request, CompareRoots) else self._leaves(request)
             commits = self._parts.commits
-            commits.when(commits.ticket, partial(respond, token, reply))
+            commits.on_durable(commits.ticket, partial(respond, token, reply))
 
     def _why_not(self, request: Compare) -> str | None:
         """Why this request can't be answered. Raises ValueError for one that no replica would send."""
@@ -259,7 +259,7 @@ class Comparing:
 
     # -- both --------------------------------------------------------------------------------------------------
 
-    async def _rows_of(self, first: int, count: int) -> dict[int, Row]:
+    async def _rows_of(self, first: int, count: int) -> dict[int, RowSummary]:
         """Digest -> row, of all records in so many leaves from the first on, as they are on disk. Raises StorageError.
 
         All that was decided before is on disk when this begins to read. A leaf whose sum is not its rows' is summed
@@ -271,7 +271,7 @@ class Comparing:
         await commits.wait(commits.ticket)
         start = trees.places(first)[0]
         behind = trees.places(first + count - 1)[1]
-        found: dict[int, Row] = {}
+        found: dict[int, RowSummary] = {}
         async for rows in pages_of(self._parts.engine, start, behind):
             found |= digests_of(rows)
         totals = [0] * count

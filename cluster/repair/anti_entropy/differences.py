@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 from kvstore.cluster.replica.hash_trees import LEAVES, digest
 from kvstore.storage.ballot import NONE
-from kvstore.storage.engine import Row
+from kvstore.storage.engine import RowSummary
 
 RUN_LEAVES = 16
 """Leaves that are compared with one message at most: with 64 partitions of a million keys 1,000 entries."""
@@ -28,8 +28,8 @@ class Difference(NamedTuple):
     """A key whose record is not the same here and there; None where there is no record."""
 
     key: bytes
-    here: Row | None
-    there: Row | None
+    here: RowSummary | None
+    there: RowSummary | None
 
     @property
     def is_newer_here(self) -> bool:
@@ -42,17 +42,19 @@ class Difference(NamedTuple):
         return self.here is not None and self.there is not None and self.here.ballot == self.there.ballot
 
 
-def ballot_of(row: Row | None) -> int:
+def ballot_of(row: RowSummary | None) -> int:
     """The ballot of its record, NONE where there is none."""
     return row.ballot if row is not None else NONE
 
 
-def digests_of(rows: Iterable[Row]) -> dict[int, Row]:
+def digests_of(rows: Iterable[RowSummary]) -> dict[int, RowSummary]:
     """Digest -> row. A promise alone is no entry."""
     return {digest(row.key, row.ballot, row.fences): row for row in rows if row.ballot != NONE}
 
 
-def differences(own: Mapping[int, Row], missing: Iterable[int], theirs: Iterable[Row]) -> list[Difference]:
+def differences(
+    own: Mapping[int, RowSummary], missing: Iterable[int], theirs: Iterable[RowSummary]
+) -> list[Difference]:
     """What differs, given the digests that the other side lacks, and its rows that this side did not name."""
     here = {row.key: row for row in (own.get(number) for number in missing) if row is not None}
     there = {row.key: row for row in theirs if row.ballot != NONE}

@@ -22,8 +22,8 @@ from kvstore.cluster.repair.anti_entropy.differences import Difference, ballot_o
 from kvstore.cluster.repair.anti_entropy.peer_session import Asking
 from kvstore.cluster.runtime.workers import work_on_all
 from kvstore.storage.ballot import NONE
-from kvstore.storage.engine import Row
-from kvstore.storage.fences import digest_of
+from kvstore.storage.engine import RowSummary
+from kvstore.storage.fences import fences_digest
 from kvstore.storage.record import Record
 
 SECOND_LOOK_S = 1.0
@@ -170,7 +170,7 @@ class _Mended:
         assert here is not None, "what bears a ballot is a record"
         assert there is not None, "what bears a ballot is a record"
         asking = self._asking
-        self.record = record = here.bearing(there.fences)
+        self.record = record = here.with_fences(there.fences)
         answers = []
         if record.fences != there.fences:
             answers.append(await asking.there(Accept(self.key, record, NONE)))
@@ -184,10 +184,10 @@ class _Mended:
             self.end = _End.VANISHED if any(isinstance(answer, Refused) for answer in answers) else _End.LEFT
 
 
-def _is_still(held: Held, row: Row | None) -> bool:
+def _is_still(held: Held, row: RowSummary | None) -> bool:
     """Whether the replica holds what the row said."""
     record = held.record
-    here = (NONE, 0) if record is None else (record.ballot, digest_of(record.fences))
+    here = (NONE, 0) if record is None else (record.ballot, fences_digest(record.fences))
     return here == (ballot_of(row), row.fences if row is not None else 0)
 
 

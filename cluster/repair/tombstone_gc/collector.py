@@ -219,7 +219,7 @@ class FloorMember:
             self._gate(request, respond, token)
         elif isinstance(request, Confirm):
             commits = self._parts.commits  # what is being kept aside is noted once it is on disk
-            commits.when(commits.ticket, lambda: respond(token, self._confirm(request)))
+            commits.on_durable(commits.ticket, lambda: respond(token, self._confirm(request)))
         elif not self._may_purge(request.partition, request.floor):
             respond(token, Unhealthy("it can't say any more that it holds what it was compared with"))
         else:

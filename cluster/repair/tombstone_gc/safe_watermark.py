@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 from kvstore.cluster.protocol.prepared import PREPARED_MS_MAX
 from kvstore.storage.ballot import NONE
-from kvstore.storage.engine import Row
+from kvstore.storage.engine import RowSummary
 from kvstore.storage.record import Record
 
 DEADLINE_S = 60.0
@@ -24,7 +24,7 @@ def shortest_purge_after_s(clock_offset_max_s: float) -> float:
     return DEADLINE_S + PREPARED_MS_MAX / 1000 + 2 * clock_offset_max_s + MARGIN_S
 
 
-def holds_back(copies: Iterable[Record | Row | None], floor: int) -> bool:
+def holds_back(copies: Iterable[Record | RowSummary | None], floor: int) -> bool:
     """Whether a key that differs, of which these are the copies, keeps the floor from being raised so far.
 
     By origin, which is never above the ballot: a weak write that was merged under a ballot above the floor may still

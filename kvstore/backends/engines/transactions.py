@@ -138,7 +138,7 @@ class OptimisticTransaction:
         self._records = await build_records(call, [cells[key] for key in stored - expired.keys()], cells)
         for key in self._fenced_keys:
             if fences := cells.get(FENCES + key):
-                self._records[key] = self._record(key).bearing(layout.decode(fences, dict[str, int]))
+                self._records[key] = self._record(key).with_fences(layout.decode(fences, dict[str, int]))
 
     def _expected(self) -> dict[bytes, int]:
         return {key: self._cells[key].revision if key in self._cells else 0 for key in self._guarded_keys}

@@ -26,10 +26,10 @@ from kvstore.cluster.model.locks.state import LockState, decode, lock_key
 from kvstore.cluster.model.requests import Fence, ReadRequest, WriteRequest
 from kvstore.errors import KvstoreError, TooLarge
 from kvstore.storage.ballot import unix_ms_of, version_text
-from kvstore.storage.engine import CommitFailed, DiskFull, StorageError
+from kvstore.storage.engine import CommitFailed, OutOfDiskSpace, StorageError
 from kvstore.storage.record import Record
-from kvstore.storage.shared_file.errors import EntryDamaged, FileBusy, FileUnusable
-from kvstore.storage.shared_file.transaction import Reading, Writing
+from kvstore.storage.shared_file.errors import EntryCorrupt, FileBusy, FileUnusable
+from kvstore.storage.shared_file.transaction import ReadTransaction, WriteTransaction
 
 SWEEP_MAX = 4
 """Expired values that a write deletes beside its own work, so that those that nobody reads don't stay for ever."""
@@ -97,19 +97,19 @@ def may_change(step: Step) -> bool:
     return isinstance(step, WriteRequest) or (isinstance(step, ReadRequest) and step.fence is not None)
 
 
-def carry_out(file: Reading, steps: Sequence[Step], now_ms: int) -> BatchResults:
+def carry_out(file: ReadTransaction, steps: Sequence[Step], now_ms: int) -> BatchResults:
     """One result for each step, in order; what is refused leaves the others alone.
 
     Raises Expired where the file is only read, and a value is to be deleted.
     """
-    if isinstance(file, Writing):
+    if isinstance(file, WriteTransaction):
         sweep(file, now_ms)
     results: BatchResults = []
     left = limit = limits.BATCH_BYTES_MAX
     for step in steps:
         try:
             result = _result(file, step, now_ms)
-        except EntryDamaged as damage:
+        except EntryCorrupt as damage:
             result = storage_error(damage, isinstance(step, ReadRequest))
         if isinstance(result, values.Value) and (left := left - len(result.value)) < 0:
             told = f"The batch's values are larger than {limit:,} bytes together; get this one alone."
@@ -118,22 +118,22 @@ def carry_out(file: Reading, steps: Sequence[Step], now_ms: int) -> BatchResults
     return results
 
 
-def _result(file: Reading, step: Step, now_ms: int) -> values.Value | values.Written | KvstoreError | None:
+def _result(file: ReadTransaction, step: Step, now_ms: int) -> values.Value | values.Written | KvstoreError | None:
     if isinstance(step, KvstoreError):
         return step
     if isinstance(step, ReadRequest):
         return _read(file, step, now_ms)
-    assert isinstance(file, Writing), f"a change of {step.key!r} among reads"
+    assert isinstance(file, WriteTransaction), f"a change of {step.key!r} among reads"
     return _write(file, step, now_ms)
 
 
-def _write(file: Writing, change: WriteRequest, now_ms: int) -> values.Written | KvstoreError:
-    """Applies the change, or tells why not; the transaction is to be committed either way. Raises EntryDamaged."""
+def _write(file: WriteTransaction, change: WriteRequest, now_ms: int) -> values.Written | KvstoreError:
+    """Applies the change, or tells why not; the transaction is to be committed either way. Raises EntryCorrupt."""
     if change.fence is not None and (refusal := never_granted(file, change.key, change.fence, "written")) is not None:
         return refusal
     base = file.header(change.key)
     if base is not None and base.is_expired(now_ms):
-        base = base.deleted()
+        base = base.as_tombstone()
         file.put(change.key, base)  # for good, whatever becomes of the change
     expires_at_ms = change.expires_at_ms(now_ms)
     put = Put(change.value, change.content_type, change.condition, expires_at_ms, now_ms, change.fence)
@@ -146,17 +146,17 @@ def _write(file: Writing, change: WriteRequest, now_ms: int) -> values.Written |
     return values.Written(change.key.decode(), version_text(version), str(level), 1, 1, receipt_of(level))
 
 
-def _read(file: Reading, look: ReadRequest, now_ms: int) -> values.Value | KvstoreError | None:
-    """The value, None where there is none, or why the key does not take the fence. Raises Expired, EntryDamaged."""
+def _read(file: ReadTransaction, look: ReadRequest, now_ms: int) -> values.Value | KvstoreError | None:
+    """The value, None where there is none, or why the key does not take the fence. Raises Expired, EntryCorrupt."""
     if look.fence is not None and (refusal := never_granted(file, look.key, look.fence, "read")) is not None:
         return refusal
-    if isinstance(file, Writing):
+    if isinstance(file, WriteTransaction):
         delete_expired(file, [look.key], now_ms)
     record = file.entry(look.key)
     if record is not None and record.is_expired(now_ms):
         raise NeedsWriteTransaction
     if look.fence is not None:
-        assert isinstance(file, Writing), "the key is to remember the fence"
+        assert isinstance(file, WriteTransaction), "the key is to remember the fence"
         change = Settle(fence=look.fence)
         base = record
         record = change.marked(base, OLDEST, OLDEST)
@@ -180,8 +180,8 @@ def value_of(key: bytes, record: Record | None, level: Level, now_ms: int) -> va
     return values.Value(key.decode(), record.value, version, record.content_type, left_s, receipt)
 
 
-def transact(planned: Sequence[local_ops.ValidatedOp], file: Writing, now_ms: int) -> list[Any]:
-    """The result of each step, or only the refusal: what has expired stays deleted either way. Raises EntryDamaged."""
+def transact(planned: Sequence[local_ops.ValidatedOp], file: WriteTransaction, now_ms: int) -> list[Any]:
+    """The result of each step, or only the refusal: what has expired stays deleted either way. Raises EntryCorrupt."""
     sweep(file, now_ms)
     delete_expired(file, {one.key for one in planned}, now_ms)
     version = file.next_version(now_ms)
@@ -194,11 +194,11 @@ def transact(planned: Sequence[local_ops.ValidatedOp], file: Writing, now_ms: in
     return results
 
 
-def _lock(file: Reading, name: str) -> LockState:
+def _lock(file: ReadTransaction, name: str) -> LockState:
     return decode(file.register(lock_key(name)).value)
 
 
-def never_granted(file: Reading, key: bytes, fence: Fence, done: str) -> KvstoreError | None:
+def never_granted(file: ReadTransaction, key: bytes, fence: Fence, done: str) -> KvstoreError | None:
     """Why the fence is none, if it is none."""
     return local_ops.never_granted(_lock(file, fence.lock), file.header(key), fence, done)
 
@@ -211,27 +211,29 @@ def receipt_of(level: Level, age_s: float | None = None) -> values.Receipt:
 _STRONG_RECEIPT = receipt_of(Level.STRONG)
 
 
-def sweep(file: Writing, now_ms: int) -> None:
+def sweep(file: WriteTransaction, now_ms: int) -> None:
     """Deletes a few values whose time is over."""
     for key in file.expired(now_ms, SWEEP_MAX):
-        with suppress(EntryDamaged):  # whoever asks for it will be told
+        with suppress(EntryCorrupt):  # whoever asks for it will be told
             delete_expired(file, [key], now_ms)
 
 
-def delete_expired(file: Writing, keys: Iterable[bytes], now_ms: int) -> None:
+def delete_expired(file: WriteTransaction, keys: Iterable[bytes], now_ms: int) -> None:
     """Deletes those values whose time is over; the keys' fences stay."""
     for key in keys:
         record = file.header(key)
         if record is not None and record.is_expired(now_ms):
-            file.put(key, record.deleted())
+            file.put(key, record.as_tombstone())
 
 
-def page(file: Reading, prefix: bytes, after: bytes | None, limit: int, with_values: bool, now_ms: int) -> values.Page:
+def page(
+    file: ReadTransaction, prefix: bytes, after: bytes | None, limit: int, with_values: bool, now_ms: int
+) -> values.Page:
     """A part of a listing. Raises Expired where the file is only read, and a value is to be deleted."""
     first = prefix if after is None else max(prefix, after + b"\0")
     found, is_all = file.scan(first, local_ops.prefix_end(prefix), limit, with_values, PAGE_VALUE_BYTES_MAX)
     if expired := [listed.key for listed in found if listed.record.is_expired(now_ms)]:
-        if not isinstance(file, Writing):
+        if not isinstance(file, WriteTransaction):
             raise NeedsWriteTransaction
         delete_expired(file, expired, now_ms)
     entries = tuple(
@@ -249,8 +251,8 @@ def page(file: Reading, prefix: bytes, after: bytes | None, limit: int, with_val
     return values.Page(entries, None if is_all else found[-1].key.decode())
 
 
-def delete_page(prefix: bytes, after: bytes | None, file: Writing, now_ms: int) -> list[int | str | None]:
-    """How many keys it had, and behind which the next begins. Raises EntryDamaged."""
+def delete_page(prefix: bytes, after: bytes | None, file: WriteTransaction, now_ms: int) -> list[int | str | None]:
+    """How many keys it had, and behind which the next begins. Raises EntryCorrupt."""
     found = page(file, prefix, after, limits.LIST_LIMIT_MAX, False, now_ms)
     for entry in found.entries:
         _result(file, step_of(values.Delete(entry.key), Level.STRONG), now_ms)
@@ -272,10 +274,10 @@ def storage_error(error: StorageError, is_read: bool) -> KvstoreError:
             again = f"{detail} Try again, with a longer timeout if need be."
             return errors.ReadTimedOut(again) if is_read else errors.Overloaded(again)
         case _ if is_read:
-            return errors.ReadFailed(detail, code="damaged" if isinstance(error, EntryDamaged) else None)
-        case EntryDamaged():
+            return errors.ReadFailed(detail, code="damaged" if isinstance(error, EntryCorrupt) else None)
+        case EntryCorrupt():
             return errors.NotApplied(detail, code="damaged")
-        case DiskFull():
+        case OutOfDiskSpace():
             return errors.DiskFull(detail)
         case _:
             return errors.Unavailable(detail)

@@ -22,17 +22,17 @@ from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.intents import VERDICT_KEPT_MS
 from kvstore.cluster.model.keys import REGISTER
 from kvstore.errors import KvstoreError
-from kvstore.storage.shared_file.rows import Cell
-from kvstore.storage.shared_file.transaction import Reading, Writing
+from kvstore.storage.shared_file.rows import RegisterRow
+from kvstore.storage.shared_file.transaction import ReadTransaction, WriteTransaction
 
-Work = Callable[[Writing, int], list[Any]]
+Work = Callable[[WriteTransaction, int], list[Any]]
 """(file, now_ms) -> results, refusals among them."""
 _DIGEST_BYTES = 16
 _RECORD_PREFIX = REGISTER + b"answer/"
 _EXPIRY_PREFIX = REGISTER + b"answer-until/"
 
 
-def run_once(idempotency_key: str, request: Fingerprints, work: Work, file: Writing, now_ms: int) -> list[Any]:
+def run_once(idempotency_key: str, request: Fingerprints, work: Work, file: WriteTransaction, now_ms: int) -> list[Any]:
     """Do the work unless this key has a record, and return the first call's results. Raises KvstoreError."""
     for expiry_key, _ in file.registers(_EXPIRY_PREFIX, _expiry_key(now_ms), SWEEP_MAX):
         file.drop_register(expiry_key)
@@ -42,19 +42,19 @@ def run_once(idempotency_key: str, request: Fingerprints, work: Work, file: Writ
     results = work(file, now_ms)
     contents = msgspec.json.encode([*map(local_ops.pack_result, results)]), request.versioned
     for name, content in zip(_register_names(idempotency_key), contents, strict=True):
-        file.put_register(_RECORD_PREFIX + name, Cell(content, request.legacy))
-        file.put_register(_expiry_key(now_ms + VERDICT_KEPT_MS) + name, Cell())
+        file.put_register(_RECORD_PREFIX + name, RegisterRow(content, request.legacy))
+        file.put_register(_expiry_key(now_ms + VERDICT_KEPT_MS) + name, RegisterRow())
     return results
 
 
-def recorded_results(idempotency_key: str, request: Fingerprints, file: Reading) -> list[Any] | None:
+def recorded_results(idempotency_key: str, request: Fingerprints, file: ReadTransaction) -> list[Any] | None:
     """Return the results of the first call with this key, if any. Raises KvstoreError if that was another call."""
     results, versioned = (file.register(_RECORD_PREFIX + name) for name in _register_names(idempotency_key))
     if results.value is None:
         return None
     # The two entries may be deleted at different times, so the second can be left from an earlier use of the key.
-    is_same_record = versioned.beside == results.beside
-    request.require_same((versioned.value or b"") if is_same_record else b"", results.beside or b"")
+    is_same_record = versioned.metadata == results.metadata
+    request.require_same((versioned.value or b"") if is_same_record else b"", results.metadata or b"")
     return [*map(local_ops.unpack_result, msgspec.json.decode(results.value))]
 
 

@@ -38,8 +38,8 @@ from kvstore.cluster.model.locks.state import decode as state_of
 from kvstore.cluster.runtime.clock import Clock
 from kvstore.storage.engine import CommitFailed, StorageError
 from kvstore.storage.shared_file.errors import FileBusy
-from kvstore.storage.shared_file.rows import Cell
-from kvstore.storage.shared_file.transaction import Writing
+from kvstore.storage.shared_file.rows import RegisterRow
+from kvstore.storage.shared_file.transaction import WriteTransaction
 
 # -- moments -----------------------------------------------------------------------------------------------------------
 # The kernel's monotonic clock is the same for all processes of a host from one boot to the next, but for those in a
@@ -196,18 +196,18 @@ class FileRegister:
         except StorageError as error:
             raise NotChanged(error) from error
 
-    async def _read_cell(self, timeout_s: float) -> Cell:
+    async def _read_cell(self, timeout_s: float) -> RegisterRow:
         try:
             return await self._runner.read(lambda file: file.register(self.key), timeout_s)
         except StorageError as error:
             raise NotChanged(error) from error
 
-    def _apply(self, file: Writing, function: Function) -> Changed:
+    def _apply(self, file: WriteTransaction, function: Function) -> Changed:
         before = file.register(self.key).value
         value = function(before, self._clock.wall_ms())
         if value is None:
             return Changed(before, False)
-        file.put_register(self.key, Cell(value))
+        file.put_register(self.key, RegisterRow(value))
         return Changed(value, True)
 
 
@@ -248,9 +248,9 @@ class LockRegister(FileRegister):
         self.observe(cell)
         return cell.value
 
-    def observe(self, cell: Cell) -> None:
+    def observe(self, cell: RegisterRow) -> None:
         """The file holds this."""
-        self._learn(decode_metadata(cell.beside, self._clock_id, self.now_ms()))
+        self._learn(decode_metadata(cell.metadata, self._clock_id, self.now_ms()))
 
     async def change(self, function: Function, timeout_s: float) -> Changed:
         """See Register."""
@@ -264,16 +264,16 @@ class LockRegister(FileRegister):
             self.key, {identity: since_ms / 1000 for identity, since_ms in metadata.lease_starts_ms().items()}
         )
 
-    def _apply(self, file: Writing, function: Function) -> Changed:
+    def _apply(self, file: WriteTransaction, function: Function) -> Changed:
         cell = file.register(self.key)
         now_ms = self.now_ms()
-        before = decode_metadata(cell.beside, self._clock_id, now_ms)
+        before = decode_metadata(cell.metadata, self._clock_id, now_ms)
         is_first = self.contender is None or before.position(self.contender.token) == 0
         value = function(cell.value, self._clock.wall_ms()) if is_first else None
         stored = cell.value if value is None else value
         after = self._updated_metadata(before, stored, now_ms)
         if value is not None or after != before:
-            file.put_register(self.key, Cell(stored, encode_metadata(after)))
+            file.put_register(self.key, RegisterRow(stored, encode_metadata(after)))
         self._committed_metadata = after
         return Changed(stored, value is not None)
 

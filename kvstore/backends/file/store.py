@@ -44,10 +44,10 @@ from kvstore.cluster.model.requests import WriteRequest
 from kvstore.cluster.runtime.clock import Clock, SystemClock
 from kvstore.errors import KvstoreError, LockHeld, OutcomeUnknown, Unavailable
 from kvstore.storage.engine import StorageError
-from kvstore.storage.shared_file.direct import Declined
+from kvstore.storage.shared_file.direct import DirectReadDeclined
 from kvstore.storage.shared_file.file import SharedFile
-from kvstore.storage.shared_file.rows import Cell
-from kvstore.storage.shared_file.transaction import Reading, Writing
+from kvstore.storage.shared_file.rows import RegisterRow
+from kvstore.storage.shared_file.transaction import ReadTransaction, WriteTransaction
 
 T = TypeVar("T")
 
@@ -117,14 +117,14 @@ class FileStore:
                 raise result
             assert not isinstance(result, values.Written)
             found = result
-        return await wanted.apply(found, partial(self._read, Reading.last_version, terms.timeout_s))
+        return await wanted.apply(found, partial(self._read, ReadTransaction.last_version, terms.timeout_s))
 
     def read_direct(self, key: str, terms: CallOptions, may_queue: bool = True) -> values.Value | UnsetType | None:
         """See DirectReads. may_queue: whether to wait for the direct read of another thread."""
         try:
             level, encoded = entries.level_of(terms), validation.key(key.encode())
             record = self._file.read_direct(encoded, may_queue)
-        except (Declined, KvstoreError, UnicodeEncodeError):
+        except (DirectReadDeclined, KvstoreError, UnicodeEncodeError):
             return UNSET
         now_ms = self._clock.wall_ms()
         if record is not None and record.is_expired(now_ms):
@@ -302,7 +302,9 @@ class FileStore:
         assert bound is not None
         shown: list[values.LockInfo] = []
         while True:
-            found = await self._read(partial(Reading.registers, first=first, bound=bound, limit=LOCKS_PAGE), timeout_s)
+            found = await self._read(
+                partial(ReadTransaction.registers, first=first, bound=bound, limit=LOCKS_PAGE), timeout_s
+            )
             shown += [info for key, cell in found if (info := self._shown(key, cell)) is not None]
             if len(found) < LOCKS_PAGE:
                 return shown
@@ -323,19 +325,21 @@ class FileStore:
 
     # ---------------------------------------------------------------------------------------------------------------
 
-    async def _read(self, work: Callable[[Reading], T], timeout_s: float | None) -> T:
+    async def _read(self, work: Callable[[ReadTransaction], T], timeout_s: float | None) -> T:
         try:
             return await self._runner.read(work, self._deadline(timeout_s))
         except StorageError as error:
             raise storage_error(error, is_read=True) from error
 
-    async def _settled(self, work: Callable[[Reading], T], timeout_s: float | None) -> T:
+    async def _settled(self, work: Callable[[ReadTransaction], T], timeout_s: float | None) -> T:
         """Reads; only where a value is over by now, which is to be deleted first, does that take a change."""
         with suppress(NeedsWriteTransaction):
             return await self._read(work, timeout_s)
         return await self._write(work, timeout_s, is_read=True)
 
-    async def _write(self, work: Callable[[Writing], T], timeout_s: float | None, *, is_read: bool = False) -> T:
+    async def _write(
+        self, work: Callable[[WriteTransaction], T], timeout_s: float | None, *, is_read: bool = False
+    ) -> T:
         """is_read: whether the caller has asked to read, and is told so if it fails."""
         try:
             return await self._runner.write(work, self._deadline(timeout_s))
@@ -356,7 +360,7 @@ class FileStore:
     def _vote(self, name: str) -> Vote:
         return Vote(FileRegister(vote_key(validation.lock_name(name.encode())), self._runner, self._clock))
 
-    def _shown(self, key: bytes, cell: Cell) -> values.LockInfo | None:
+    def _shown(self, key: bytes, cell: RegisterRow) -> values.LockInfo | None:
         """The lock that the cell holds, without grants that are over: whoever comes may take them."""
         register = LockRegister(key, self._runner, self._clock, self._era, self._times)
         register.observe(cell)

@@ -16,7 +16,7 @@ from typing import TypeVar
 from kvstore.storage.shared_file.errors import FileBusy
 from kvstore.storage.shared_file.file import SharedFile
 from kvstore.storage.shared_file.group_commit import WriteQueue
-from kvstore.storage.shared_file.transaction import Reading, Writing
+from kvstore.storage.shared_file.transaction import ReadTransaction, WriteTransaction
 
 T = TypeVar("T")
 
@@ -44,11 +44,11 @@ class TransactionRunner:
         self._random = randomness or random.Random()
         self._worker: _Worker | None = None
 
-    async def read(self, work: Callable[[Reading], T], timeout_s: float) -> T:
+    async def read(self, work: Callable[[ReadTransaction], T], timeout_s: float) -> T:
         """See SharedFile.read. Raises FileBusy when the time is over."""
         return await self._run_with_retries(lambda worker: worker.thread.submit(self._file.read, work), timeout_s)
 
-    async def write(self, work: Callable[[Writing], T], timeout_s: float) -> T:
+    async def write(self, work: Callable[[WriteTransaction], T], timeout_s: float) -> T:
         """See SharedFile.write. Concurrent writes share a commit. Raises FileBusy when the time is over.
 
         Cancelling does not undo it: a transaction that is under way is finished.

@@ -14,9 +14,9 @@ from kvstore.backends.file import entries
 from kvstore.cluster.runtime.clock import Clock
 from kvstore.errors import ReadTimedOut
 from kvstore.storage.ballot import version_text
-from kvstore.storage.shared_file.changes import KEPT, Mark
-from kvstore.storage.shared_file.errors import EntryDamaged
-from kvstore.storage.shared_file.transaction import Reading, Writing
+from kvstore.storage.shared_file.changes import CHANGES_KEPT, ChangeCursor
+from kvstore.storage.shared_file.errors import EntryCorrupt
+from kvstore.storage.shared_file.transaction import ReadTransaction, WriteTransaction
 
 POLL_S = 0.025
 POLL_TIMEOUT_S = 2.0
@@ -54,33 +54,35 @@ async def changes(
             yield EventBatch(batch.events, batch.is_reset, _event_id(position), is_current=position[0] >= newest[0])
 
 
-def _event_id(position: Mark) -> str:
+def _event_id(position: ChangeCursor) -> str:
     return "{:x}-{:x}".format(*position)
 
 
-def _start_log(now_ms: int, file: Reading) -> Mark:
-    _delete_expired(file, now_ms, KEPT)
-    if not file.changes.are_noted:
-        if not isinstance(file, Writing):
+def _start_log(now_ms: int, file: ReadTransaction) -> ChangeCursor:
+    _delete_expired(file, now_ms, CHANGES_KEPT)
+    if not file.changes.is_enabled:
+        if not isinstance(file, WriteTransaction):
             raise entries.NeedsWriteTransaction
-        file.changes.begin(file.next_version(now_ms))
+        file.changes.enable(file.next_version(now_ms))
         file.is_dirty = True
     return file.changes.last()
 
 
-def _delete_expired(file: Reading, now_ms: int, limit: int) -> None:
+def _delete_expired(file: ReadTransaction, now_ms: int, limit: int) -> None:
     for key in file.expired(now_ms, limit):
-        if not isinstance(file, Writing):
+        if not isinstance(file, WriteTransaction):
             raise entries.NeedsWriteTransaction
-        with suppress(EntryDamaged):  # whoever asks for it will be told
+        with suppress(EntryCorrupt):  # whoever asks for it will be told
             entries.delete_expired(file, [key], now_ms)
 
 
-def _poll(prefix: bytes, with_values: bool, position: Mark, now_ms: int, file: Reading) -> tuple[Mark, EventBatch]:
-    if not file.changes.are_noted:  # the file was overwritten with a copy from before its first watch
+def _poll(
+    prefix: bytes, with_values: bool, position: ChangeCursor, now_ms: int, file: ReadTransaction
+) -> tuple[ChangeCursor, EventBatch]:
+    if not file.changes.is_enabled:  # the file was overwritten with a copy from before its first watch
         return _start_log(now_ms, file), EventBatch((), is_reset=True)
     _delete_expired(file, now_ms, POLL_CHANGES_MAX)
-    if (found := file.changes.behind(position, POLL_CHANGES_MAX)) is None:
+    if (found := file.changes.read_after(position, POLL_CHANGES_MAX)) is None:
         return file.changes.last(), EventBatch((), is_reset=True)
     events = []
     for change_position, change in found:

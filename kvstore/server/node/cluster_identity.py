@@ -17,7 +17,7 @@ from kvstore.cluster.recovery.startup_check import PLACE, RECOVERY, UNVERIFIED_F
 from kvstore.cluster.replica.hash_trees import HashTrees
 from kvstore.cluster.runtime.ballot_clock import RESERVE_MS
 from kvstore.server.config.node_config import NodeConfig
-from kvstore.storage.engine import Batch, Engine, FolderUnusable
+from kvstore.storage.engine import DataDirectoryUnusable, StorageBatch, StorageEngine
 
 Ask = Callable[[Topology, list[Address]], Awaitable[Topology | str]]
 """(what the folder knows, peer addresses) -> the newest topology of the members there, or why none tells."""
@@ -30,14 +30,15 @@ log = structlog.get_logger()
 
 
 async def known_topology(
-    config: NodeConfig, engine: Engine, place: str, now_ms: int, ask: Ask | None = None
+    config: NodeConfig, engine: StorageEngine, place: str, now_ms: int, ask: Ask | None = None
 ) -> Topology | None:
     """The topology that the folder goes by; None for a new folder. place: as ClusterNode is given it.
 
     Where the node was told to, a folder of another cluster is made one of the new cluster first, all of it or nothing.
-    Raises FolderUnusable where the folder and what the node was told don't fit together; then nothing was touched.
+    Raises DataDirectoryUnusable where the folder and what the node was told don't fit together; then nothing
+    was touched.
     """
-    facts = engine.facts
+    facts = engine.metadata
     _refuse_unless_owned(config, facts.get(MEMBER), config.name, "")
     if not config.new_cluster:
         _refuse_unless_owned(config, facts.get(CLUSTER), config.cluster_name, "cluster ")
@@ -47,7 +48,7 @@ async def known_topology(
     if NODE_ID in facts and int(facts[NODE_ID]) not in known.by_node_id:
         return known  # it has left
     if config.name not in known.by_name:
-        raise FolderUnusable(f"{config.data} knows a cluster that {config.name} is no member of")
+        raise DataDirectoryUnusable(f"{config.data} knows a cluster that {config.name} is no member of")
     told = {member.name: (member.host, member.port) for member in config.members}
     zones = {member.name: member.zone for member in config.members} | {config.name: config.zone}
     if len(known.members) == len(told) == 1 and not config.new_cluster:
@@ -62,7 +63,7 @@ async def known_topology(
         _warn_of_ignored_settings(config, known, contradiction(known, told) or misplaced(known, zones))
         return known
     if (moved := misplaced(known, zones)) is not None:
-        raise FolderUnusable(
+        raise DataDirectoryUnusable(
             f"{config.data} belongs to a cluster whose zones can't be changed by settings, for they say who holds "
             f"which keys: {moved}. Nothing was touched; leave the zones out, or write them as they were, and see "
             "`kvstore cluster zone`"
@@ -71,17 +72,17 @@ async def known_topology(
 
 
 async def _of_copies(
-    config: NodeConfig, engine: Engine, known: Topology, told: Addresses, place: str, now_ms: int
+    config: NodeConfig, engine: StorageEngine, known: Topology, told: Addresses, place: str, now_ms: int
 ) -> Topology:
     try:
         topology = founded(known, config.cluster_name, told, config.replicas)
     except ValueError as reason:
-        raise FolderUnusable(
+        raise DataDirectoryUnusable(
             f"{config.data} is of no use for this new cluster: {reason}. Nothing was touched"
         ) from None
     if topology is not known:
-        if place and engine.facts.get(PLACE) == place.encode() and contradiction(known, told) is None:
-            raise FolderUnusable(
+        if place and engine.metadata.get(PLACE) == place.encode() and contradiction(known, told) is None:
+            raise DataDirectoryUnusable(
                 f"{config.data} is no copy, and its members are where they were: with --new-cluster this node would "
                 "leave them for good. Nothing was touched; start it without that"
             )
@@ -113,14 +114,15 @@ def _is_started_elsewhere(name: str, known: Topology, told: Addresses, is_copy: 
 
 
 async def _refuse_unless_changed(config: NodeConfig, known: Topology, told: Addresses, ask: Ask | None) -> None:
-    """Raise FolderUnusable, unless the members were changed while this node was down, which may explain its settings.
+    """Raise DataDirectoryUnusable, unless the members were changed while this node was down, which may explain
+    its settings.
 
     This asks only the members on whose addresses the data directory and the settings agree.
     """
     agreed = [one for one in known.members if told.get(one.name) == (one.peer_host, one.peer_port)]
     newest = None if ask is None else await ask(known, [Address(one.peer_host, one.peer_port) for one in agreed])
     if not (isinstance(newest, Topology) and newest.is_changed):
-        raise FolderUnusable(
+        raise DataDirectoryUnusable(
             f"{config.data} belongs to a cluster whose members can't be changed by settings: "
             f"{contradiction(known, told)}. Nothing was touched. If this folder is a copy (a backup, a rehearsal), or "
             "the whole cluster has moved, add --new-cluster on each of its nodes: with all their keys they become a "
@@ -145,7 +147,7 @@ def _where_it_is_now(known: Topology, host: str, port: int, zone: str) -> Topolo
 def _refuse_unless_owned(config: NodeConfig, found: bytes | None, mine: str, whose: str) -> None:
     owner = mine if found is None else found.decode()
     if owner != mine:
-        raise FolderUnusable(
+        raise DataDirectoryUnusable(
             f"{config.data} is the folder of {whose}{owner}, not of {mine}; nothing was touched. "
             "Give each node a folder of its own; a copy keeps its node's name, and --new-cluster makes it part of "
             "another cluster"
@@ -164,16 +166,18 @@ def _warn_of_ignored_settings(config: NodeConfig, known: Topology, difference: s
                     replicas=known.replicas, partitions=known.partitions)  # fmt: skip
 
 
-async def _take_over(config: NodeConfig, engine: Engine, known: Topology, topology: Topology, now_ms: int) -> None:
+async def _take_over(
+    config: NodeConfig, engine: StorageEngine, known: Topology, topology: Topology, now_ms: int
+) -> None:
     """Makes the folder one of the new cluster.
 
     What its node remembers of the others was true of the originals, and so was what they remembered of it: copies of
     different moments, started without being told so, send one another into recovery for ever.
     """
-    facts = engine.facts
+    facts = engine.metadata
     ceiling_ms = max(int(facts.get(CLOCK_CEILING, b"0")), now_ms) + RESERVE_MS
-    batch = Batch(
-        facts={
+    batch = StorageBatch(
+        metadata={
             TOPOLOGY: encode_topology(topology),
             CLUSTER: config.cluster_name.encode(),
             PEERS: only_folders(facts.get(PEERS)),
@@ -186,7 +190,7 @@ async def _take_over(config: NodeConfig, engine: Engine, known: Topology, topolo
     if not await _is_whole(engine, known.partitions):
         log.error("this copy has not all that its node had: it was made while the node wrote", data=str(config.data))
         if topology.n > 1:
-            batch.facts[RECOVERY] = b"its folder is a copy that was made while the node wrote, and not all is in it"
+            batch.metadata[RECOVERY] = b"its folder is a copy that was made while the node wrote, and not all is in it"
     await _keep_hints_for(topology, engine, batch)
     await engine.write(batch)
     names = [member.name for member in topology.members]
@@ -197,13 +201,13 @@ async def _take_over(config: NodeConfig, engine: Engine, known: Topology, topolo
                     others=[member.name for member in known.members if member.name not in names])  # fmt: skip
 
 
-async def _is_whole(engine: Engine, partitions: int) -> bool:
+async def _is_whole(engine: StorageEngine, partitions: int) -> bool:
     """Whether the rows come to the sums that were written with them: files copied one by one may not fit together."""
     sums = {leaf: total for leaf, total in engine.leaves.items() if total}
-    return not engine.leaves_are_lost and sums == await HashTrees(partitions, {}).rebuild(engine)
+    return not engine.leaves_are_corrupt and sums == await HashTrees(partitions, {}).rebuild(engine)
 
 
-async def _keep_hints_for(topology: Topology, engine: Engine, batch: Batch) -> None:
+async def _keep_hints_for(topology: Topology, engine: StorageEngine, batch: StorageBatch) -> None:
     """Hints for members that the new cluster has not go, unless others are to have them, too."""
     number = 0
     is_complete = False
@@ -215,5 +219,5 @@ async def _keep_hints_for(topology: Topology, engine: Engine, batch: Batch) -> N
                 batch.drop_hints.add(number)
             elif targets != hint.targets:
                 batch.hints[number] = structs.replace(hint, targets=targets)
-        number = max((number, *page.hints, *page.damaged))
+        number = max((number, *page.hints, *page.corrupt))
         is_complete = page.complete

@@ -16,7 +16,7 @@ from kvstore.cluster.runtime.tasks import Tasks, settle
 from kvstore.server.config.node_config import NodeConfig
 from kvstore.server.node.cluster_identity import CLUSTER, MEMBER, known_topology
 from kvstore.server.node.joining import Joining
-from kvstore.storage.engine import Batch, Engine, FolderUnusable
+from kvstore.storage.engine import DataDirectoryUnusable, StorageBatch, StorageEngine
 from kvstore.storage.group_commit import GroupCommit
 
 OTHER_CLUSTER = "it belongs to another cluster"
@@ -33,7 +33,7 @@ class Standing:
     """Its folder is new, and it has never been a member."""
 
     def __init__(
-        self, config: NodeConfig, engine: Engine, commits: GroupCommit, tasks: Tasks, tls: Tls | None = None
+        self, config: NodeConfig, engine: StorageEngine, commits: GroupCommit, tasks: Tasks, tls: Tls | None = None
     ) -> None:
         self._config = config
         self._engine = engine
@@ -50,18 +50,19 @@ class Standing:
         """The topology that has made a member of it. It has another slot then, and starts anew."""
 
     async def find(self, place: str, now_ms: int, admitted_to: Topology | None) -> None:
-        """By its folder, else by its settings. admitted_to: the admission of its last start. Raises FolderUnusable."""
+        """By its folder, else by its settings. admitted_to: the admission of its last start. Raises
+        DataDirectoryUnusable."""
         config = self._config
         engine = self._engine
         if admitted_to is not None:
             facts = facts_of_admission(admitted_to, admitted_to.by_name[config.name].node_id)
-            await engine.write(Batch(facts=self._ownership | facts))
+            await engine.write(StorageBatch(metadata=self._ownership | facts))
         known = await known_topology(config, engine, place, now_ms, self._ask_members)
         self.is_joining = known is None and bool(config.join)
         self.is_founding = known is None and not config.join
         topology, unheard = self._first() if known is None else (known, set())
         self.membership = Membership(topology, unheard=unheard, on_formed=self._note)
-        self.node_id = int(engine.facts.get(NODE_ID) or topology.by_name[config.name].node_id)
+        self.node_id = int(engine.metadata.get(NODE_ID) or topology.by_name[config.name].node_id)
         if known is None and not unheard:
             self._note(topology)
         if known is not None and config.join and len(known.members) == 1 and not known.is_changed:
@@ -88,7 +89,7 @@ class Standing:
         """Who was a cluster of one would go on as that, and its operator wait for it to join."""
         told = await self._joining.ask_seeds()
         if isinstance(told, str) and OTHER_CLUSTER in told:
-            raise FolderUnusable(
+            raise DataDirectoryUnusable(
                 f"{self._config.data} belongs to a cluster of its own, whose keys can't be merged into another's. "
                 "Nothing was touched; to join, give this node an empty folder"
             )
@@ -153,7 +154,7 @@ class Standing:
 
     def _note(self, topology: Topology) -> None:
         for fact in (self._ownership | facts_of(topology, self.node_id)).items():
-            self._commits.set_fact(*fact)
+            self._commits.set_metadata(*fact)
         self._look()
 
     def _look(self) -> None:

@@ -11,7 +11,7 @@ from kvstore.cluster.runtime.clock import Clock
 from kvstore.server.http.backend import ClusterView
 from kvstore.server.metrics import Metrics
 from kvstore.server.stats.node_stats import Vitals
-from kvstore.storage.engine import Engine
+from kvstore.storage.engine import StorageEngine
 from kvstore.storage.group_commit import GroupCommit
 
 if TYPE_CHECKING:
@@ -24,7 +24,12 @@ class Measures:
     """The measures of one node."""
 
     def __init__(
-        self, cluster: ClusterNode, engine: Engine, commits: GroupCommit, topology: Callable[[], Topology], clock: Clock
+        self,
+        cluster: ClusterNode,
+        engine: StorageEngine,
+        commits: GroupCommit,
+        topology: Callable[[], Topology],
+        clock: Clock,
     ) -> None:
         self._cluster = cluster
         self._engine = engine

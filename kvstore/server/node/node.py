@@ -108,13 +108,13 @@ class Node:
     async def start(self) -> None:
         """Opens the folder, meets the peers, serves. Raises StorageError or OSError, after which stop() cleans up.
 
-        After PagesDamaged, which is raised before anybody heard of it, another start may go well: see condemn.
+        After CorruptPages, which is raised before anybody heard of it, another start may go well: see condemn.
         """
         config = self._config
         tls = start_tls(config, self._tasks)
         try:
             await self._engine.open()
-        except engine.FolderDamaged as damage:
+        except engine.DataDirectoryCorrupt as damage:
             await self._begin_anew(damage)
         place = born_at(config.data / DATABASE_NAME)
         standing = self.standing = Standing(config, self._engine, self._commits, self._tasks, tls.get(PEER))
@@ -187,7 +187,7 @@ class Node:
         cluster = self._cluster
         topology = self.standing.topology
         vitals = Vitals(cluster, self._commits, self.metrics, topology)
-        self._commits.timed = vitals.commit_timer
+        self._commits.commit_timer = vitals.commit_timer
         cluster.attach_stats(vitals.heard, vitals.figures)
         self._tasks.spawn(vitals.run(), "take the pulse")
         Measures(cluster, self._engine, self._commits, topology, self._clock).register(self.metrics)
@@ -220,7 +220,7 @@ class Node:
         """Has a damaged database set aside at the next start; False where nobody else holds anything, or it can't."""
         return self._is_held_elsewhere and condemn(self._engine, reason)
 
-    async def _begin_anew(self, damage: engine.FolderDamaged) -> None:
+    async def _begin_anew(self, damage: engine.DataDirectoryCorrupt) -> None:
         """Sets a damaged database aside and makes a new one, which is filled from the others before it takes part.
 
         Raises the damage again where nobody else holds anything.
@@ -234,7 +234,7 @@ class Node:
         self._use_folder()
         await self._engine.open()
         # At once: a folder that looks merely new would count as that of a new cluster where all are damaged.
-        await self._engine.write(engine.Batch(facts={RECOVERY: reason.encode()}))
+        await self._engine.write(engine.StorageBatch(metadata={RECOVERY: reason.encode()}))
 
     # -- membership --------------------------------------------------------------------------------------------
 
@@ -385,7 +385,7 @@ class Node:
         try:
             log.error("a commit failed; this node ends, and nothing unacknowledged was promised", error=str(error))
             told = str(error)
-            if isinstance(error, engine.CommitMetDamage) and self.condemn(f"a commit failed: {error.__cause__}"):
+            if isinstance(error, engine.CommitHitCorruption) and self.condemn(f"a commit failed: {error.__cause__}"):
                 told += ". At the next start this database is set aside, and all is learned anew from the others"
             print(f"kvstore: {told}", file=sys.stderr, flush=True)
         finally:  # whatever becomes of these words: they may go to the disk that has just failed
@@ -438,7 +438,7 @@ async def serve(config: NodeConfig) -> int:
     try:
         try:
             await node.start()
-        except engine.PagesDamaged as damage:
+        except engine.CorruptPages as damage:
             if not node.condemn(str(damage)):
                 raise
             await node.stop()

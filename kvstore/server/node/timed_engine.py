@@ -8,7 +8,7 @@ from time import monotonic
 from typing import TypeVar
 
 from kvstore.cluster.link.span_recorder import COMMIT, LOAD, Recorder, Wait, joined
-from kvstore.storage.engine import Batch, Damaged, ScanPage
+from kvstore.storage.engine import CorruptState, ScanPage, StorageBatch
 from kvstore.storage.record import ReplicaState
 from kvstore.storage.sqlite.engine import SqliteEngine
 
@@ -23,14 +23,14 @@ class TimedEngine(SqliteEngine):
         self._recorder = recorder
         self._commit_wait: Wait | None = None
 
-    async def write(self, batch: Batch) -> None:
+    async def write(self, batch: StorageBatch) -> None:
         """See Engine. A batch that is held up, and tried again, is one wait."""
         wait = self._commit_wait = self._commit_wait or self._recorder.begin(COMMIT, joined(batch.states), monotonic())
         await super().write(batch)
         self._recorder.end(wait, monotonic())
         self._commit_wait = None
 
-    async def load(self, keys: Sequence[bytes]) -> dict[bytes, ReplicaState | Damaged]:
+    async def load(self, keys: Sequence[bytes]) -> dict[bytes, ReplicaState | CorruptState]:
         """See Engine."""
         return await self._timed(keys, super().load(keys))
 

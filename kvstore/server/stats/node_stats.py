@@ -124,7 +124,7 @@ class Vitals:
         with suppress(TimeoutError, StorageError):
             async with asyncio.timeout(PROBING_S):
                 while len(self._commit_times.within(NOW_S / 2)) < PROBES:
-                    await self._commits.wait(self._commits.set_fact(PROBED, b"%d" % self._commits.gathering))
+                    await self._commits.wait(self._commits.set_metadata(PROBED, b"%d" % self._commits.open_batch))
 
     def _commit(self) -> Times | None:
         """A commit that hangs counts with what it has taken so far."""

@@ -22,7 +22,7 @@ from msgspec import DecodeError, Struct, msgpack
 from kvstore.api.platforms import IS_POSIX
 from kvstore.cluster.model.locks import state
 from kvstore.cluster.model.snapshot_entries import RESTORE_KEY, Entry, Mark
-from kvstore.storage.fsync import sync_path
+from kvstore.storage.fsync import sync_parent_directories
 from kvstore.tools.backup import file_locks
 
 KIND = b"kvstore backup "
@@ -172,7 +172,7 @@ class Writer:
         backup = Backup(self._partial)
         backup.check(on_checked)
         backup.path = self._partial.replace(self._path)
-        sync_path(self._path)
+        sync_parent_directories(self._path)
         return backup
 
     def _write(self, frame: Frame) -> None:

@@ -6,7 +6,7 @@ from enum import StrEnum
 from typing import NamedTuple
 
 
-class Part(StrEnum):
+class StoragePart(StrEnum):
     """Of a folder."""
 
     FILE = "file"
@@ -18,15 +18,15 @@ class Part(StrEnum):
     HINT = "hint"
     """A weak write that waits here: a hint, or a record that is kept aside."""
     JOURNAL = "journal"
-    FACTS = "facts"
+    METADATA = "facts"
     SUMS = "sums"
     RESERVE = "reserve"
 
 
-class Finding(NamedTuple):
+class CorruptionFinding(NamedTuple):
     """One damage."""
 
-    part: Part
-    what: str
+    part: StoragePart
+    description: str
     key: bytes | None = None
     """None where it is no key's, or nothing tells whose."""

@@ -13,29 +13,35 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
-from kvstore.storage.engine import FolderUnusable, Rot, StorageError
-from kvstore.storage.fences import digest_of, digest_of_packed
+from kvstore.storage.engine import CorruptRow, DataDirectoryUnusable, StorageError
+from kvstore.storage.fences import fences_digest, packed_fences_digest
 from kvstore.storage.record import ReplicaState
 from kvstore.storage.sqlite import schema
-from kvstore.storage.sqlite.checking.files import damage_of_files, damage_of_reserve, kept_from_nodes, read, read_only
-from kvstore.storage.sqlite.checking.findings import Finding, Part
+from kvstore.storage.sqlite.checking.files import (
+    check_files,
+    check_reserve,
+    lock_against_nodes,
+    open_read_only,
+    read_file,
+)
+from kvstore.storage.sqlite.checking.findings import CorruptionFinding, StoragePart
 from kvstore.storage.sqlite.data_directory import DATABASE_NAME, LOCK_NAME, RESERVE_NAME
-from kvstore.storage.sqlite.integrity import blob_checksum, fact_checksum, folder_checksum, is_sound
-from kvstore.storage.sqlite.journals.journal_slots import RottenEntry
+from kvstore.storage.sqlite.integrity import blob_checksum, directory_checksum, matches_checksum, metadata_checksum
+from kvstore.storage.sqlite.journals.journal_slots import CorruptJournalEntry
 from kvstore.storage.sqlite.journals.leaf_sums import LeafSums
 from kvstore.storage.sqlite.journals.reading import read_slots, replay
-from kvstore.storage.sqlite.rows import Row, shown
+from kvstore.storage.sqlite.rows import SqlRow, format_key
 from kvstore.storage.sqlite.scrub import scrub_step
-from kvstore.storage.sqlite.writer import has_history_column, pragma
+from kvstore.storage.sqlite.writer import has_history_column, read_pragma
 
 FINDINGS_MAX = 1_000
 """The sweep ends there: more would change no advice, and each may cost a way through a whole index."""
-COMPLAINTS_MAX = 10
+INTEGRITY_ERRORS_MAX = 10
 """Of SQLite's own check, where one bad page causes hundreds."""
 STEP_ROWS = 256
-TELL_EVERY = 100_000
+PROGRESS_INSTRUCTIONS = 100_000
 """Instructions of SQLite between two signs of life: some milliseconds."""
-OTHER_VERSIONS = (1, *range(schema.MOVED_VERSION + 1, schema.MOVED_VERSION + 6))
+OTHER_VERSIONS = (1, *range(schema.MEMBERS_CHANGED_VERSION + 1, schema.MEMBERS_CHANGED_VERSION + 6))
 """Of the schema, those that other releases may have written. Any other that is unknown is damage."""
 
 OnProgress = Callable[[str, int, int | None], None]
@@ -47,14 +53,14 @@ class Inspection:
 
     _connection: sqlite3.Connection
 
-    def __init__(self, folder: Path, on_progress: OnProgress) -> None:
-        self._folder = folder
+    def __init__(self, directory: Path, on_progress: OnProgress) -> None:
+        self._directory = directory
         self._on_progress = on_progress
         self._version = schema.SCHEMA_VERSION
         self._journalled: dict[bytes, ReplicaState] = {}
         self._journalled_leaves: dict[int, bytes] = {}
-        self.findings: list[Finding] = []
-        self.facts: dict[str, bytes] = {}
+        self.findings: list[CorruptionFinding] = []
+        self.metadata: dict[str, bytes] = {}
         """Those that are sound."""
         self.leaves: dict[int, int] = {}
         self.rows = 0
@@ -64,17 +70,17 @@ class Inspection:
     def run(self) -> Iterator[None]:
         """Looks at everything, and keeps the folder open for the body.
 
-        Raises FolderLocked, FolderUnusable or OSError where it can't be judged.
+        Raises FolderLocked, DataDirectoryUnusable or OSError where it can't be judged.
         """
-        with kept_from_nodes(self._folder), ExitStack() as stack:
-            with self._reading(Part.FILE, "a file"):
-                self.findings.extend(damage_of_files(self._folder))
-            with self._reading(Part.RESERVE, RESERVE_NAME):
-                self.findings.extend(damage_of_reserve(self._folder))
-            with self._reading(Part.HEADER, DATABASE_NAME):
-                if read(self._folder / DATABASE_NAME, 1):
-                    self._connection = stack.enter_context(read_only(self._folder))
-                    self._look_inside()
+        with lock_against_nodes(self._directory), ExitStack() as stack:
+            with self._report_unreadable(StoragePart.FILE, "a file"):
+                self.findings.extend(check_files(self._directory))
+            with self._report_unreadable(StoragePart.RESERVE, RESERVE_NAME):
+                self.findings.extend(check_reserve(self._directory))
+            with self._report_unreadable(StoragePart.HEADER, DATABASE_NAME):
+                if read_file(self._directory / DATABASE_NAME, 1):
+                    self._connection = stack.enter_context(open_read_only(self._directory))
+                    self._check_database()
             del self.findings[FINDINGS_MAX:]
             yield
 
@@ -82,128 +88,140 @@ class Inspection:
         """Key, ballot and digest of the fences of each record. Only within run(), and of a database that is sound."""
         for key, ballot, fences in self._connection.execute("SELECT key, ballot, fences FROM records WHERE ballot > 0"):
             if key not in self._journalled:
-                yield key, ballot, digest_of_packed(fences) if fences else 0
+                yield key, ballot, packed_fences_digest(fences) if fences else 0
         for key, state in self._journalled.items():
             if state.record is not None:
-                yield key, state.ballot, digest_of(state.record.fences)
+                yield key, state.ballot, fences_digest(state.record.fences)
 
-    def _look_inside(self) -> None:
-        for part, what, look in (
-            (Part.HEADER, "the list of tables", self._look_at_header),
-            (Part.FACTS, "what the node knows of itself", self._look_at_facts),
-            (Part.JOURNAL, "the journal of recent writes", self._look_at_journal),
-            (Part.PAGES, "the sums of the rows", self._look_at_sums),
-            (Part.PAGES, "the rows", lambda: asyncio.run(self._sweep())),
-            (Part.PAGES, "some pages", self._look_at_pages),
+    def _check_database(self) -> None:
+        for part, description, check in (
+            (StoragePart.HEADER, "the list of tables", self._check_header),
+            (StoragePart.METADATA, "what the node knows of itself", self._check_metadata),
+            (StoragePart.JOURNAL, "the journal of recent writes", self._check_journal),
+            (StoragePart.PAGES, "the sums of the rows", self._check_leaf_sums),
+            (StoragePart.PAGES, "the rows", lambda: asyncio.run(self._check_rows())),
+            (StoragePart.PAGES, "some pages", self._check_pages),
         ):
-            with self._reading(part, what):
-                look()
+            with self._report_unreadable(part, description):
+                check()
 
     @contextmanager
-    def _reading(self, part: Part, what: str) -> Iterator[None]:
+    def _report_unreadable(self, part: StoragePart, description: str) -> Iterator[None]:
         """What can't be read is a finding. SQLite may quote rotten bytes, or run out of memory on a rotten size."""
         try:
             yield
-        except FolderUnusable:
+        except DataDirectoryUnusable:
             raise
         except (sqlite3.Error, StorageError, UnicodeDecodeError, MemoryError, OSError) as error:
             if isinstance(error, OSError) and error.errno != errno.EIO:
                 raise
             if getattr(error, "sqlite_errorcode", 0) & 0xFF in (sqlite3.SQLITE_BUSY, sqlite3.SQLITE_CANTOPEN):
-                raise FolderUnusable(f"{self._folder} can't be checked ({error}): does a program use it?") from error
-            self._found(part, f"{what} can't be read: {error.__cause__ or error}")
+                raise DataDirectoryUnusable(
+                    f"{self._directory} can't be checked ({error}): does a program use it?"
+                ) from error
+            self._add_finding(part, f"{description} can't be read: {error.__cause__ or error}")
 
-    def _found(self, part: Part, what: str) -> None:
-        self.findings.append(Finding(part, what))
+    def _add_finding(self, part: StoragePart, description: str) -> None:
+        self.findings.append(CorruptionFinding(part, description))
 
-    def _look_at_header(self) -> None:
-        database = self._folder / DATABASE_NAME
-        version = pragma(self._connection, "user_version")
+    def _check_header(self) -> None:
+        database = self._directory / DATABASE_NAME
+        version = read_pragma(self._connection, "user_version")
         stored = self._connection.execute("SELECT sql FROM sqlite_master")
         defined = [str(sql).replace(f", {schema.HISTORY_COLUMN}", "").split() for (sql,) in stored]
         wanted = [sql for sql in schema.TABLES if sql != schema.STATE_JOURNAL or version >= schema.SCHEMA_VERSION]
         changed = [sql.split()[2] for sql in wanted if sql.split() not in defined]
-        if pragma(self._connection, "application_id") != schema.APPLICATION_ID:
-            if defined and len(changed) == len(wanted) and not (self._folder / LOCK_NAME).exists():
-                raise FolderUnusable(f"{database} is another program's database, not a node's")
-            self._found(Part.HEADER, "the mark of a node's database is gone")
+        if read_pragma(self._connection, "application_id") != schema.APPLICATION_ID:
+            if defined and len(changed) == len(wanted) and not (self._directory / LOCK_NAME).exists():
+                raise DataDirectoryUnusable(f"{database} is another program's database, not a node's")
+            self._add_finding(StoragePart.HEADER, "the mark of a node's database is gone")
         elif version in OTHER_VERSIONS:
-            raise FolderUnusable(
+            raise DataDirectoryUnusable(
                 f"{database} has schema version {version}: check it with the release that wrote it. If that is this "
                 "one, its header is damaged, and the node needs an empty folder"
             )
-        elif schema.OLDEST_VERSION <= version <= schema.MOVED_VERSION:
+        elif schema.OLDEST_VERSION <= version <= schema.MEMBERS_CHANGED_VERSION:
             self._version = version
         else:
-            self._found(Part.HEADER, f"it says schema version {version}, which no release has")
+            self._add_finding(StoragePart.HEADER, f"it says schema version {version}, which no release has")
         if changed:
-            self._found(Part.HEADER, f"the definition of {', '.join(changed)} has changed on disk")
+            self._add_finding(StoragePart.HEADER, f"the definition of {', '.join(changed)} has changed on disk")
 
-    def _look_at_facts(self) -> None:
-        for fact in self._connection.execute(schema.SELECT_FACTS):
-            if is_sound(fact_checksum, fact):
-                self.facts[fact[0]] = fact[1]
+    def _check_metadata(self) -> None:
+        for row in self._connection.execute(schema.SELECT_METADATA):
+            if matches_checksum(metadata_checksum, row):
+                self.metadata[row[0]] = row[1]
             else:
-                self._found(Part.FACTS, f"the fact {fact[0]!r:.64} does not match its checksum")
-        if not is_sound(folder_checksum, self._connection.execute(schema.SELECT_FOLDER).fetchone()):
-            self._found(Part.FACTS, "the folder's id or its count of commits does not match its checksum")
+                self._add_finding(StoragePart.METADATA, f"the fact {row[0]!r:.64} does not match its checksum")
+        if not matches_checksum(directory_checksum, self._connection.execute(schema.SELECT_DIRECTORY).fetchone()):
+            self._add_finding(
+                StoragePart.METADATA, "the folder's id or its count of commits does not match its checksum"
+            )
 
-    def _look_at_journal(self) -> None:
+    def _check_journal(self) -> None:
         try:
-            self._journalled, self._journalled_leaves = replay(self._entries())
-        except (RottenEntry, TypeError):
-            self._found(Part.JOURNAL, "an entry of the journal of recent writes does not match its checksum")
+            self._journalled, self._journalled_leaves = replay(self._journal_entries())
+        except (CorruptJournalEntry, TypeError):
+            self._add_finding(
+                StoragePart.JOURNAL, "an entry of the journal of recent writes does not match its checksum"
+            )
         self.rows += len(self._journalled)
 
-    def _entries(self) -> Iterator[tuple[int, bytes]]:
+    def _journal_entries(self) -> Iterator[tuple[int, bytes]]:
         if self._version >= schema.SCHEMA_VERSION:
             yield from read_slots(self._connection)[1]
         elif self._version > schema.OLDEST_VERSION:
             for row in self._connection.execute(schema.SELECT_VERSION_3_JOURNAL):
-                if not is_sound(blob_checksum, row):
-                    raise RottenEntry
+                if not matches_checksum(blob_checksum, row):
+                    raise CorruptJournalEntry
                 yield row[:2]
 
-    def _look_at_sums(self) -> None:
+    def _check_leaf_sums(self) -> None:
         sums = LeafSums()
         sums.read(self._connection, self._journalled_leaves)
         self.leaves = sums.current()
-        if sums.are_lost:
-            self._found(Part.SUMS, "the sums by which replicas are compared have changed on disk; they hold no data")
+        if sums.are_corrupt:
+            self._add_finding(
+                StoragePart.SUMS, "the sums by which replicas are compared have changed on disk; they hold no data"
+            )
 
-    async def _sweep(self) -> None:
+    async def _check_rows(self) -> None:
         has_history = has_history_column(self._connection)
 
-        async def fetch(sql: str, parameters: Sequence[Any]) -> list[Row]:
+        async def fetch(sql: str, parameters: Sequence[Any]) -> list[SqlRow]:
             if not has_history:  # A check never changes the database, so it cannot add the column.
                 sql = sql.replace(schema.VALUE_AND_HISTORY, "value")
             return self._connection.execute(sql, parameters).fetchall()
 
         total = None
-        with self._reading(Part.PAGES, "the number of rows"):
+        with self._report_unreadable(StoragePart.PAGES, "the number of rows"):
             total = self.rows + self._connection.execute("SELECT count(*) FROM records").fetchone()[0]
         last: int | None = 0
         while last is not None and len(self.findings) < FINDINGS_MAX:
             page = await scrub_step(fetch, last, STEP_ROWS)
-            self.findings += map(_finding_of, page.rotten)
+            self.findings += map(_finding_of, page.corrupt)
             self.rows = self.rows + page.checked
             last = page.last
             self._on_progress("rows", self.rows, total and max(total, self.rows))
 
-    def _look_at_pages(self) -> None:
-        self._connection.set_progress_handler(lambda: self._on_progress("pages and indexes", 0, None), TELL_EVERY)
+    def _check_pages(self) -> None:
+        self._connection.set_progress_handler(
+            lambda: self._on_progress("pages and indexes", 0, None), PROGRESS_INSTRUCTIONS
+        )
         self._connection.execute("PRAGMA writable_schema = RESET")  # as strict as a node is
-        for (complaints,) in self._connection.execute(f"PRAGMA integrity_check({COMPLAINTS_MAX})"):
-            for line in complaints.splitlines():
+        for (errors,) in self._connection.execute(f"PRAGMA integrity_check({INTEGRITY_ERRORS_MAX})"):
+            for line in errors.splitlines():
                 if line != "ok" and not line.startswith("***"):
-                    self._found(Part.INDEX if "index" in line else Part.PAGES, line)
+                    self._add_finding(StoragePart.INDEX if "index" in line else StoragePart.PAGES, line)
         self._connection.set_progress_handler(None, 0)
 
 
-def _finding_of(rot: Rot) -> Finding:
+def _finding_of(corrupt_row: CorruptRow) -> CorruptionFinding:
     """In the scrub's words, without the key, which stands beside them, and without its advice."""
-    key = rot.key if isinstance(rot.key, bytes) else None
-    what = rot.reason.replace(f" of key {shown(key)}", "").partition("; nothing mends")[0]
-    if rot.row <= 0:
-        return Finding(Part.PAGES if rot.row else Part.HINT, what, key)
-    return Finding(Part.INDEX if what.endswith("an index has changed on disk") else Part.ROW, what, key)
+    key = corrupt_row.key if isinstance(corrupt_row.key, bytes) else None
+    description = corrupt_row.reason.replace(f" of key {format_key(key)}", "").partition("; nothing mends")[0]
+    if corrupt_row.row <= 0:
+        return CorruptionFinding(StoragePart.PAGES if corrupt_row.row else StoragePart.HINT, description, key)
+    return CorruptionFinding(
+        StoragePart.INDEX if description.endswith("an index has changed on disk") else StoragePart.ROW, description, key
+    )

@@ -7,23 +7,29 @@ from collections.abc import Iterable, Iterator
 
 from kvstore.storage.record import ReplicaState
 from kvstore.storage.sqlite import schema
-from kvstore.storage.sqlite.journals.journal_slots import NOTHING_UP_TO, JournalSlots, Slot, content_of, number_of
+from kvstore.storage.sqlite.journals.journal_slots import (
+    OBSOLETE_MARKER_SLOT,
+    JournalSlot,
+    JournalSlots,
+    entry_content,
+    entry_number,
+)
 from kvstore.storage.sqlite.journals.state_journal import decode_entry
 
 
 def read_slots(connection: sqlite3.Connection) -> tuple[JournalSlots, Iterator[tuple[int, bytes]]]:
     """The slots; and number and content of the entries that are still needed, in order."""
-    found: list[tuple[int, Slot]] = []
-    nothing_up_to = 0
+    found: list[tuple[int, JournalSlot]] = []
+    obsolete_up_to = 0
     for row, entry in connection.execute(schema.SELECT_STATE_JOURNAL):
-        if row == NOTHING_UP_TO:  # the first
-            nothing_up_to = number_of(entry)
+        if row == OBSOLETE_MARKER_SLOT:  # the first
+            obsolete_up_to = entry_number(entry)
         else:
-            found.append((number_of(entry), Slot(row, len(entry))))
-    slots = JournalSlots(found, nothing_up_to)
+            found.append((entry_number(entry), JournalSlot(row, len(entry))))
+    slots = JournalSlots(found, obsolete_up_to)
     return slots, (
-        (number, content_of(connection.execute(schema.SELECT_JOURNAL_ENTRY, (slot.row,)).fetchone()[0]))
-        for number, slot in slots.needed
+        (number, entry_content(connection.execute(schema.SELECT_JOURNAL_ENTRY, (slot.row,)).fetchone()[0]))
+        for number, slot in slots.live
     )
 
 

@@ -22,11 +22,11 @@ from operator import attrgetter
 import msgspec
 
 from kvstore.storage.ballot import BALLOT_MAX
-from kvstore.storage.engine import Batch
+from kvstore.storage.engine import StorageBatch
 from kvstore.storage.keyspace import hash_of
 from kvstore.storage.record import ReplicaState
-from kvstore.storage.sqlite.journals.journal_slots import JournalSlots, Slot
-from kvstore.storage.sqlite.journals.leaf_sums import packed_changes
+from kvstore.storage.sqlite.journals.journal_slots import JournalSlot, JournalSlots
+from kvstore.storage.sqlite.journals.leaf_sums import pack_leaf_changes
 
 ROWS_MIN = 8
 """Fewer in a transaction are written as rows at once: an entry would cost as much, and the row would come on top."""
@@ -38,196 +38,200 @@ VALUE_BYTES_MAX = 2_048
 """A larger value is written once, into its row: its bytes cost more than its place."""
 ENTRY_BYTES_MAX = 1024 * 1024
 """A batch with more is a bulk load, and its rows are written at once."""
-FOLD_ROWS = 16_384
-FOLD_BYTES = 16 * 1024 * 1024
+FLUSH_ROWS = 16_384
+FLUSH_BYTES = 16 * 1024 * 1024
 """So many states, or entries of so many bytes, and the rows are written. The states are in memory meanwhile."""
-FOLD_STEP = 384
+FLUSH_STEP = 384
 """Rows that one transaction writes of those at most: two milliseconds or so, which many who wait for it share."""
-FOLD_STEP_MIN = 16
-FOLD_SHARE = 8
+FLUSH_STEP_MIN = 16
+FLUSH_ROWS_PER_STATE = 8
 """Where few wait, it writes fewer: so many, or so many times the states that it is there for."""
-FOLD_AFTER_S = 4.0
+FLUSH_AFTER_S = 4.0
 """Where nothing is journalled for so long, the rows are written: a start has little to read, and the table is up to
 date. On a busy node that would only write them more often than is needed."""
 
-Entry = list[tuple[bytes, ReplicaState | None]]
+JournalEntry = list[tuple[bytes, ReplicaState | None]]
 """What changed, by key, as it stands on disk. None: from here on the row is true, or there is none."""
 _encode = msgspec.msgpack.Encoder().encode
 _promise_of = attrgetter("promised")
-decode_entry = msgspec.msgpack.Decoder(tuple[Entry, bytes]).decode
+decode_entry = msgspec.msgpack.Decoder(tuple[JournalEntry, bytes]).decode
 """An entry, and what leaf_sums.packed_changes gave of the leaves that its commit changed."""
 
 
-class Plan(msgspec.Struct, gc=False):
+class CommitPlan(msgspec.Struct, gc=False):
     """What one transaction writes of states, in this order: folded, direct, dropped, entry."""
 
     number: int
     """Of the entry: its commit's."""
     journalled: Mapping[bytes, ReplicaState]
     """The states in its entry."""
-    now_true: list[bytes]
+    superseded: list[bytes]
     """Keys of which the entry says that from here on their rows are true."""
     encoded: bytes
     """The entry; empty where there is none."""
     direct: list[tuple[bytes, ReplicaState]]
-    folded: list[tuple[bytes, ReplicaState]]
-    places: int
+    flushed: list[tuple[bytes, ReplicaState]]
+    flush_progress: int
     """How many keys of the folding are done with it."""
-    emptied_to: int
+    obsolete_up_to: int
     """Entries up to this number go; 0 for none."""
-    is_all_emptied: bool
+    clears_journal: bool
     """Whether none is left then."""
-    slot: Slot | None
+    slot: JournalSlot | None
     """Where the entry is written."""
 
 
 class StateJournal:
     """Decides which states are written as rows, and when."""
 
-    def __init__(self, states: Mapping[bytes, ReplicaState], last: int, slots: JournalSlots, pace: float = 1.0) -> None:
+    def __init__(
+        self, states: Mapping[bytes, ReplicaState], last: int, slots: JournalSlots, jitter: float = 1.0
+    ) -> None:
         """What the entries on disk come to, the number of the last one, and where they stand.
 
         pace: of the usual number of states and bytes, so many are gathered before their rows are written.
         """
-        self._rows_max = FOLD_ROWS * pace
-        self._bytes_max = FOLD_BYTES * pace
+        self._rows_max = FLUSH_ROWS * jitter
+        self._bytes_max = FLUSH_BYTES * jitter
         self._slots = slots
-        self._newest = dict(states)
-        self._folding: dict[bytes, ReplicaState] = {}
-        self._keys: list[bytes] = []
+        self._active = dict(states)
+        self._flushing: dict[bytes, ReplicaState] = {}
+        self._flush_keys: list[bytes] = []
         """Of the folding, in order; the first `_done` have their rows."""
-        self._done = 0
+        self._flush_position = 0
         self.last = last
         """The number of the last entry."""
         self._bytes = 0
         """Of the entries since the folding began."""
-        self._boundary = 0
+        self._flush_boundary = 0
         """The entries of the folding end here."""
-        self._lowest = min((state.promised for state in states.values()), default=BALLOT_MAX)
-        self._folding_lowest = BALLOT_MAX
+        self._active_promise_min = min((state.promised for state in states.values()), default=BALLOT_MAX)
+        self._flushing_promise_min = BALLOT_MAX
         """No promise among the newest, or the folding, is below that."""
-        self._emptied_to = 0
+        self._obsolete_up_to = 0
         self._small_commits = 0
-        self.is_tight = False
+        self.is_write_blocked = False
         """Whether there was no room for the last transaction: then no rows are written on top of it."""
 
     def __len__(self) -> int:
-        return len(self._newest) + len(self._folding)
+        return len(self._active) + len(self._flushing)
 
     @property
     def is_empty(self) -> bool:
         """Whether the table has all there is, and the journal on disk nothing."""
-        return not self._newest and not self._folding and self._emptied_to == self.last
+        return not self._active and not self._flushing and self._obsolete_up_to == self.last
 
     @property
-    def is_folding(self) -> bool:
+    def is_flushing(self) -> bool:
         """Whether rows are being written."""
-        return bool(self._boundary)
+        return bool(self._flush_boundary)
 
     def get(self, key: bytes) -> ReplicaState | None:
         """What is true of the key, whatever its row says; None where the row is true."""
-        state = self._newest.get(key)
-        return state if state is not None else self._folding.get(key)
+        state = self._active.get(key)
+        return state if state is not None else self._flushing.get(key)
 
     def all(self) -> Mapping[bytes, ReplicaState]:
         """What get() gives, of every key."""
-        return self._folding | self._newest
+        return self._flushing | self._active
 
     def may_promise_up_to(self, ballot: int) -> bool:
         """Whether a journalled state may have a promise as low as this."""
-        return min(self._lowest, self._folding_lowest) <= ballot
+        return min(self._active_promise_min, self._flushing_promise_min) <= ballot
 
-    def fold(self) -> None:
+    def request_flush(self) -> None:
         """From now on the rows of what is journalled are written, unless that is under way."""
         self._small_commits = 0
-        self._start_folding()
+        self._start_flush()
 
-    def _start_folding(self) -> None:
-        if self._boundary or self.is_empty:
+    def _start_flush(self) -> None:
+        if self._flush_boundary or self.is_empty:
             return
-        self._folding = self._newest
-        self._newest = {}
-        self._keys = sorted(self._folding, key=hash_of)
-        self._done = 0
-        self._boundary = self.last
+        self._flushing = self._active
+        self._active = {}
+        self._flush_keys = sorted(self._flushing, key=hash_of)
+        self._flush_position = 0
+        self._flush_boundary = self.last
         self._bytes = 0
-        self._folding_lowest = self._lowest
-        self._lowest = BALLOT_MAX
+        self._flushing_promise_min = self._active_promise_min
+        self._active_promise_min = BALLOT_MAX
 
-    def plan(self, batch: Batch, sequence: int) -> Plan:
+    def plan(self, batch: StorageBatch, sequence: int) -> CommitPlan:
         """What the next transaction, the commit of this sequence, writes, if it is to write this batch."""
-        if len(self._newest) >= self._rows_max or self._bytes >= self._bytes_max:
-            self._start_folding()
-        self._small_commits += 0 < len(batch.states) < ROWS_MIN and not self.is_tight
+        if len(self._active) >= self._rows_max or self._bytes >= self._bytes_max:
+            self._start_flush()
+        self._small_commits += 0 < len(batch.states) < ROWS_MIN and not self.is_write_blocked
         prefers_journal = len(batch.states) >= ROWS_MIN or self._small_commits > SMALL_COMMITS_MAX
-        journalled, direct = _divided(batch.states, self._has, prefers_journal=prefers_journal)
-        now_true = [key for key in (*direct, *batch.drop) if self._has(key)] if direct or batch.drop else []
-        leaves = b"" if batch.leaves_are_all else packed_changes(batch.leaves)
-        encoded = _encoded(journalled, now_true, leaves)
+        journalled, direct = _split_states(batch.states, self._has, prefers_journal=prefers_journal)
+        superseded = [key for key in (*direct, *batch.drop) if self._has(key)] if direct or batch.drop else []
+        leaves = b"" if batch.replaces_all_leaves else pack_leaf_changes(batch.leaves)
+        encoded = _encode_entry(journalled, superseded, leaves)
         if encoded is None:
             journalled = {}
             direct = batch.states
-            now_true = [key for key in (*direct, *batch.drop) if self._has(key)]
-            encoded = _encoded(journalled, now_true, leaves) or b""
-        plan = Plan(sequence, journalled, now_true, encoded, list(direct.items()), [], 0, 0, False, None)
-        if self._boundary and not self.is_tight:
-            step = FOLD_STEP
+            superseded = [key for key in (*direct, *batch.drop) if self._has(key)]
+            encoded = _encode_entry(journalled, superseded, leaves) or b""
+        plan = CommitPlan(sequence, journalled, superseded, encoded, list(direct.items()), [], 0, 0, False, None)
+        if self._flush_boundary and not self.is_write_blocked:
+            step = FLUSH_STEP
             if batch.states:
-                step = min(step, max(FOLD_STEP_MIN, FOLD_SHARE * len(batch.states)))
-            keys = self._keys[self._done : self._done + step]
-            plan.places = len(keys)
-            plan.folded = [(key, self._folding[key]) for key in keys if key in self._folding]
-            if self._done + len(keys) == len(self._keys):
-                plan.emptied_to = self._boundary
-                plan.is_all_emptied = self._boundary == self.last and not encoded
+                step = min(step, max(FLUSH_STEP_MIN, FLUSH_ROWS_PER_STATE * len(batch.states)))
+            keys = self._flush_keys[self._flush_position : self._flush_position + step]
+            plan.flush_progress = len(keys)
+            plan.flushed = [(key, self._flushing[key]) for key in keys if key in self._flushing]
+            if self._flush_position + len(keys) == len(self._flush_keys):
+                plan.obsolete_up_to = self._flush_boundary
+                plan.clears_journal = self._flush_boundary == self.last and not encoded
         if encoded:
-            plan.slot = self._slots.take(len(encoded))
+            plan.slot = self._slots.allocate(len(encoded))
         return plan
 
-    def undone(self, plan: Plan) -> None:
+    def on_rolled_back(self, plan: CommitPlan) -> None:
         """There was no room for the transaction, and nothing of it is on disk."""
-        self.is_tight = True
+        self.is_write_blocked = True
         self._small_commits = 0  # A deletion frees space only if it replaces its row.
         if plan.slot is not None:
-            self._slots.give_back(plan.slot)
+            self._slots.release(plan.slot)
 
-    def done(self, plan: Plan) -> None:
+    def on_committed(self, plan: CommitPlan) -> None:
         """The transaction is on disk."""
-        self.is_tight = False
+        self.is_write_blocked = False
         if plan.slot is not None:
-            self._slots.written(plan.number, plan.slot)
+            self._slots.mark_written(plan.number, plan.slot)
             self.last = plan.number
             self._bytes += plan.slot.size
-        newest = self._newest
-        newest.update(plan.journalled)
+        active = self._active
+        active.update(plan.journalled)
         if plan.journalled:
-            self._lowest = min(self._lowest, *map(_promise_of, plan.journalled.values()))
-        for key in plan.now_true:
-            newest.pop(key, None)
-            self._folding.pop(key, None)
-        self._done += plan.places
-        if plan.emptied_to:
-            self._emptied_to = plan.emptied_to
-            self._boundary = 0
-            if plan.is_all_emptied:
+            self._active_promise_min = min(self._active_promise_min, *map(_promise_of, plan.journalled.values()))
+        for key in plan.superseded:
+            active.pop(key, None)
+            self._flushing.pop(key, None)
+        self._flush_position += plan.flush_progress
+        if plan.obsolete_up_to:
+            self._obsolete_up_to = plan.obsolete_up_to
+            self._flush_boundary = 0
+            if plan.clears_journal:
                 self._slots = JournalSlots()
             else:
-                self._slots.let_go(plan.emptied_to)
-            self._folding = {}
-            self._keys = []
-            self._folding_lowest = BALLOT_MAX
+                self._slots.release_up_to(plan.obsolete_up_to)
+            self._flushing = {}
+            self._flush_keys = []
+            self._flushing_promise_min = BALLOT_MAX
 
     def _has(self, key: bytes) -> bool:
-        return key in self._newest or key in self._folding
+        return key in self._active or key in self._flushing
 
 
-def _divided(
-    states: Mapping[bytes, ReplicaState], has: Callable[[bytes], bool], *, prefers_journal: bool
+def _split_states(
+    states: Mapping[bytes, ReplicaState], is_journalled: Callable[[bytes], bool], *, prefers_journal: bool
 ) -> tuple[Mapping[bytes, ReplicaState], Mapping[bytes, ReplicaState]]:
     """What is journalled, and what is written as rows at once."""
     if prefers_journal and _are_small(states.values()):
         return states, {}
-    journalled = {key: state for key, state in states.items() if (prefers_journal or has(key)) and _are_small((state,))}
+    journalled = {
+        key: state for key, state in states.items() if (prefers_journal or is_journalled(key)) and _are_small((state,))
+    }
     return journalled, {key: state for key, state in states.items() if key not in journalled}
 
 
@@ -239,9 +243,9 @@ def _are_small(states: Iterable[ReplicaState]) -> bool:
     return True
 
 
-def _encoded(journalled: Mapping[bytes, ReplicaState], now_true: Iterable[bytes], leaves: bytes) -> bytes | None:
+def _encode_entry(journalled: Mapping[bytes, ReplicaState], superseded: Iterable[bytes], leaves: bytes) -> bytes | None:
     """The entry's bytes, empty for an empty one; None for what is better written as rows."""
-    entry: Entry = [*journalled.items(), *((key, None) for key in now_true)]
+    entry: JournalEntry = [*journalled.items(), *((key, None) for key in superseded)]
     if not entry:
         return b""
     try:

@@ -21,12 +21,12 @@ from urllib.request import Request, urlopen
 import msgspec
 
 import kvstore
-from kvstore.storage.engine import Damaged
+from kvstore.storage.engine import CorruptState
 from kvstore.storage.keyspace import HASH_BITS
 from kvstore.storage.record import Record, ReplicaState
 from kvstore.storage.shared_file.file import SharedFile
-from kvstore.storage.shared_file.rows import Cell
-from kvstore.storage.shared_file.transaction import Reading
+from kvstore.storage.shared_file.rows import RegisterRow
+from kvstore.storage.shared_file.transaction import ReadTransaction
 from kvstore.storage.sqlite.engine import SqliteEngine
 from tests.support.cluster_harness import wait_until
 from tests.support.ports import PortBlock
@@ -102,7 +102,7 @@ class Sample(msgspec.Struct):
     states: dict[bytes, ReplicaState]
     entries: dict[bytes, Record]
     """Of the embedded file, and so are its registers."""
-    registers: dict[bytes, Cell]
+    registers: dict[bytes, RegisterRow]
 
 
 def read(root: Path) -> Sample:
@@ -115,14 +115,14 @@ async def read_node(folder: Path) -> tuple[str, int, dict[str, bytes], dict[byte
     await engine.open()
     page = await engine.rows(0, 1 << HASH_BITS, None, 10_000)
     states = await engine.load([row.key for row in page.rows])
-    told = engine.incarnation, engine.commit_sequence, dict(engine.facts)
+    told = engine.incarnation, engine.commit_sequence, dict(engine.metadata)
     await engine.close()
-    assert not any(isinstance(state, Damaged) for state in states.values())
+    assert not any(isinstance(state, CorruptState) for state in states.values())
     return *told, cast(dict[bytes, ReplicaState], states)
 
 
-def read_file(path: Path) -> tuple[dict[bytes, Record], dict[bytes, Cell]]:
-    def look(file: Reading) -> tuple[dict[bytes, Record], dict[bytes, Cell]]:
+def read_file(path: Path) -> tuple[dict[bytes, Record], dict[bytes, RegisterRow]]:
+    def look(file: ReadTransaction) -> tuple[dict[bytes, Record], dict[bytes, RegisterRow]]:
         listed, _ = file.scan(b"", None, 10_000, False, 0)
         entries = {entry.key: file.entry(entry.key) for entry in listed}
         return cast(dict[bytes, Record], entries), dict(file.registers(b"", b"\xff", 10_000))

@@ -12,9 +12,9 @@ from kvstore.backends.engines.idempotency import _StoredRecord
 from kvstore.backends.file import idempotency
 from kvstore.cluster.model.keys import REGISTER
 from kvstore.server.http.idempotency.batches import _Note
-from kvstore.storage.engine import Batch
+from kvstore.storage.engine import StorageBatch
 from kvstore.storage.shared_file.file import SharedFile
-from kvstore.storage.shared_file.rows import Cell
+from kvstore.storage.shared_file.rows import RegisterRow
 from kvstore.storage.sqlite.engine import SqliteEngine
 from tests.support.cluster_harness import ClusterHarness, wait_until
 
@@ -40,14 +40,14 @@ def test_a_file_stores_the_versioned_fingerprint_in_a_second_register(tmp_path: 
         stored = dict(file.read(lambda reading: reading.registers(REGISTER + b"answer/", REGISTER + b"answer0", 10)))
     finally:
         file.close()
-    assert stored[REGISTER + b"answer/" + bytes.fromhex("bb8768db1adeef494af15a07366b8496")] == Cell(b"v", b"l")
+    assert stored[REGISTER + b"answer/" + bytes.fromhex("bb8768db1adeef494af15a07366b8496")] == RegisterRow(b"v", b"l")
 
 
 def test_a_node_reads_from_its_data_directory_that_a_restore_is_unfinished(tmp_path: Path) -> None:
     async def store_the_sample(folder: Path) -> None:
         engine = SqliteEngine(folder)
         await engine.open()
-        await engine.write(Batch(facts={"restore_state": b"3596400000001"}))
+        await engine.write(StorageBatch(metadata={"restore_state": b"3596400000001"}))
         await engine.close()
 
     with ClusterHarness(tmp_path, 1, replicas=1) as cluster:

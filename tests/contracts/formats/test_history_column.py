@@ -9,7 +9,7 @@ from pathlib import Path
 from msgspec import msgpack
 
 from kvstore.cluster.model.changes import Put
-from kvstore.storage.engine import Batch, Damaged
+from kvstore.storage.engine import CorruptState, StorageBatch
 from kvstore.storage.record import Lineage, Record, ReplicaState
 from kvstore.storage.request_log import LoggedRequest, RequestId, RequestLog
 from kvstore.storage.sqlite.data_directory import DATABASE_NAME
@@ -20,11 +20,11 @@ TOUCHED = Record(9, 8, False, b"value", lineage=Lineage(value_version=5, root_ve
 PINNED = bytes.fromhex("920992050354ae27d1")
 
 
-async def load_with_column(folder: Path, record: Record, column: bytes) -> ReplicaState | Damaged:
+async def load_with_column(folder: Path, record: Record, column: bytes) -> ReplicaState | CorruptState:
     """Store the record, put these bytes in its history column, and load it again."""
     engine = SqliteEngine(folder)
     await engine.open()
-    await engine.write(Batch(states={b"key": ReplicaState(record.ballot, record)}))
+    await engine.write(StorageBatch(states={b"key": ReplicaState(record.ballot, record)}))
     await engine.close()
     with closing(sqlite3.connect(folder / DATABASE_NAME)) as database, database:
         assert database.execute("UPDATE records SET history = ?", (column,)).rowcount == 1
@@ -47,7 +47,7 @@ async def test_the_column_is_ignored_after_an_older_release_has_replaced_the_rec
 
 async def test_a_flipped_bit_in_the_column_is_reported_as_damage(tmp_path: Path) -> None:
     flipped = PINNED[:3] + bytes([PINNED[3] ^ 1]) + PINNED[4:]
-    assert isinstance(await load_with_column(tmp_path, PLAIN, flipped), Damaged)
+    assert isinstance(await load_with_column(tmp_path, PLAIN, flipped), CorruptState)
 
 
 async def test_a_pinned_request_log_and_request_id_are_read_as_they_were_written(tmp_path: Path) -> None:

@@ -10,7 +10,7 @@ from kvstore.cluster.model.changes import SETTLE
 from kvstore.cluster.protocol import rebalancing_messages as moving
 from kvstore.cluster.protocol.heartbeat_messages import Alive, Heartbeat
 from kvstore.cluster.protocol.messages import Forward, OnTopology, Prepare, PrepareMany, PromisedMany, Read, UnderEpoch
-from kvstore.storage.engine import Row
+from kvstore.storage.engine import RowSummary
 
 REQUESTS = [
     Heartbeat(1, 2, 3, 4, "folder", 6, protocol=5),
@@ -26,7 +26,7 @@ REQUESTS = [
 REPLIES = [
     Alive(1, 2, protocol=5),
     moving.Done(),
-    moving.Surveyed(rows=[Row(b"k", 3, 2, 1, False, 0)], complete=True, floor=1, promise=2),
+    moving.Surveyed(rows=[RowSummary(b"k", 3, 2, 1, False, 0)], complete=True, floor=1, promise=2),
     moving.Fetched(states=b"s", checksum=1),
     moving.Weighed(keys=1, bytes=2),
     moving.Reported(1, True, False, True, unreached=[2], owes=3, shares={4: 0.5}, keys=5, bytes=6, waits="n1"),

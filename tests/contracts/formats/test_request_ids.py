@@ -10,7 +10,7 @@ from kvstore.cluster.model.changes import Merge, Put
 from kvstore.cluster.model.operations import Edit, Edited, Set
 from kvstore.cluster.model.requests import Unknown
 from kvstore.cluster.protocol.retries import logged_outcome
-from kvstore.storage.engine import Row
+from kvstore.storage.engine import RowSummary
 from kvstore.storage.record import Record
 from kvstore.storage.request_log import LoggedRequest, RequestId, RequestLog
 
@@ -30,13 +30,13 @@ def test_the_text_of_a_request_id_is_written_and_read_as_before() -> None:
         # These were written by commit 4ccdb3c.
         ("9202970909c3c40176a000c0", Merge(WEAK)),
         ("9801c40176a1749200000000c000", Put(b"v", "t")),
-        ("97c4016b090807c20000", Row(b"k", 9, 8, 7, False, 0)),
+        ("97c4016b090807c20000", RowSummary(b"k", 9, 8, 7, False, 0)),
         ("9505020090c0", Unknown(2, 0, (), None)),
         ("98049502c40176a0c2c3920000c0c0000000", Edit(Set(b"v", tells_old=True))),
         # The same messages with the new fields.
         ("9302990909c3c40176a000c0c0c0c3", Merge(WEAK, is_pending=True)),
         ("9a01c40176a1749200000000c000c3c0", Put(b"v", "t", keeps_value=True)),
-        ("98c4016b090807c2000005", Row(b"k", 9, 8, 7, False, 0, requests=5)),
+        ("98c4016b090807c2000005", RowSummary(b"k", 9, 8, 7, False, 0, requests=5)),
         ("9605020090c0c3", Unknown(2, 0, (), None, is_id_reused=True)),
         ("99049502c40176a0c2c3920000c0c0000000950102030204", Edit(Set(b"v", tells_old=True), request=REQUEST)),
     ],

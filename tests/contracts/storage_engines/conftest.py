@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.storage.engine import Engine
+from kvstore.storage.engine import StorageEngine
 from tests.support.engine_directories import Folders
 
 
@@ -19,5 +19,5 @@ async def folders(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterat
 
 
 @pytest.fixture
-async def engine(folders: Folders) -> Engine:
+async def engine(folders: Folders) -> StorageEngine:
     return await folders.opened()

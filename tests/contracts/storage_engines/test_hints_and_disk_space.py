@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvstore.storage.engine import Batch, DiskFull, Engine
+from kvstore.storage.engine import OutOfDiskSpace, StorageBatch, StorageEngine
 from kvstore.storage.record import Hint, Record, ReplicaState
 from kvstore.storage.sqlite.engine import SqliteEngine
 from tests.support.engine_directories import Folders, keys, records, run_in, value
@@ -35,7 +35,7 @@ def test_hints_come_back_in_order_of_arrival_page_by_page(
 ) -> None:
     async def body(folders: Folders) -> None:
         engine = await folders.opened()
-        await engine.write(Batch(hints=kept))
+        await engine.write(StorageBatch(hints=kept))
         await engine.close()
         again = await folders.opened()
         behind = sorted(number for number in kept if number > after)
@@ -50,16 +50,16 @@ def test_hints_come_back_in_order_of_arrival_page_by_page(
         assert page.hints == {number: kept[number] for number in expected}
         assert list(page.hints) == expected
         assert page.complete == (expected == behind)
-        assert page.damaged == {}
+        assert page.corrupt == {}
 
     run_in(kind, tmp_path_factory.mktemp("folder"), body)
 
 
 async def test_a_hint_stays_until_it_is_dropped_and_may_be_replaced(folders: Folders) -> None:
     engine = await folders.opened()
-    await engine.write(Batch(hints={number: hint(b"%d" % number) for number in range(1, 200)}))
+    await engine.write(StorageBatch(hints={number: hint(b"%d" % number) for number in range(1, 200)}))
     fewer = Hint(b"k", Record(5, 5, True, b"7"), (2,), True)
-    await engine.write(Batch(hints={7: fewer}, drop_hints={*range(8, 190), 5_000}))
+    await engine.write(StorageBatch(hints={7: fewer}, drop_hints={*range(8, 190), 5_000}))
     await engine.close()
     again = await folders.opened()
     page = await again.hints(5, 1_000, 1 << 20)
@@ -69,29 +69,29 @@ async def test_a_hint_stays_until_it_is_dropped_and_may_be_replaced(folders: Fol
 
 async def test_a_hint_that_rots_stops_no_other_and_can_be_dropped(folders: Folders) -> None:
     engine = await folders.opened()
-    await engine.write(Batch(hints={number: hint(b"v" * 10) for number in range(1, 41)}))
+    await engine.write(StorageBatch(hints={number: hint(b"v" * 10) for number in range(1, 41)}))
     await engine.close()
     for number in (1, 2, 3, 20):
         await folders.rot_hint(engine, number)
     again = await folders.opened()
     page = await again.hints(0, 1, 1 << 20)
-    assert (list(page.hints), page.complete, set(page.damaged)) == ([4], False, {1, 2, 3}), "at least one that is sound"
+    assert (list(page.hints), page.complete, set(page.corrupt)) == ([4], False, {1, 2, 3}), "at least one that is sound"
     page = await again.hints(4, 100, 1 << 20)
-    assert (set(page.hints), page.complete, set(page.damaged)) == ({*range(5, 41)} - {20}, True, {20})
-    await again.write(Batch(hints={20: hint(b"again")}, drop_hints={1, 2, 3}))
+    assert (set(page.hints), page.complete, set(page.corrupt)) == ({*range(5, 41)} - {20}, True, {20})
+    await again.write(StorageBatch(hints={20: hint(b"again")}, drop_hints={1, 2, 3}))
     page = await again.hints(0, 100, 1 << 20)
-    assert (set(page.hints), page.damaged) == (set(range(4, 41)), {})
+    assert (set(page.hints), page.corrupt) == (set(range(4, 41)), {})
 
 
-async def test_room_is_told_in_bytes_and_nothing_deleted_gives_none_back(engine: Engine) -> None:
+async def test_room_is_told_in_bytes_and_nothing_deleted_gives_none_back(engine: StorageEngine) -> None:
     free, total = engine.free_bytes()
     assert 0 < free <= total
-    await engine.write(Batch({b"k": value(5)}))
+    await engine.write(StorageBatch({b"k": value(5)}))
     assert await engine.reclaim(1 << 20) == 0
     assert await engine.load([b"k"]) == {b"k": value(5)}
 
 
-async def set_room(engine: Engine, pages: int) -> None:
+async def set_room(engine: StorageEngine, pages: int) -> None:
     """Room for a database of so many pages, or as many as there are: SQLite's own idea of a full disk."""
     if isinstance(engine, MemoryEngine):
         engine.folder.bytes_free = (pages - 1) * 4096
@@ -105,49 +105,49 @@ async def set_room(engine: Engine, pages: int) -> None:
 async def test_a_full_disk_undoes_the_transaction_and_the_same_one_may_come_again(folders: Folders) -> None:
     engine = await folders.opened()
     before = {b"before": value(5), b"dropped": value(5)}
-    await engine.write(Batch(before, hints={1: hint(b"before")}, leaves={1: 11, 2: 22}, facts={"f": b"1"}))
-    batch = Batch(
+    await engine.write(StorageBatch(before, hints={1: hint(b"before")}, leaves={1: 11, 2: 22}, metadata={"f": b"1"}))
+    batch = StorageBatch(
         {b"before": value(6), b"large": value(6, b"." * 100_000)},
         {(b"kept", 7): Record(7, 7, True, b"kept")},
         drop={b"dropped"},
         leaves={2: 23, 3: 33},
         hints={2: hint(b"after")},
         drop_hints={1},
-        facts={"f": b"2"},
+        metadata={"f": b"2"},
     )
     await set_room(engine, 1)
     for _ in range(3):
-        with pytest.raises(DiskFull, match="nothing"):
+        with pytest.raises(OutOfDiskSpace, match="nothing"):
             await engine.write(batch)
-    assert (engine.commit_sequence, dict(engine.facts)) == (1, {"f": b"1"})
+    assert (engine.commit_sequence, dict(engine.metadata)) == (1, {"f": b"1"})
     assert await engine.load([*batch.states, *before]) == {**before, b"large": ReplicaState()}
     assert (await engine.hints(0, 9, 9_999)).hints == {1: hint(b"before")}
-    assert await engine.kept_aside() == {}
+    assert await engine.displaced_writes() == {}
     await set_room(engine, 1_000_000)
     await engine.write(batch)
-    await engine.write(Batch({b"last": value(7)}, leaves={4: 44}))
+    await engine.write(StorageBatch({b"last": value(7)}, leaves={4: 44}))
     assert engine.commit_sequence == 3
     await engine.close()
     again = await folders.opened()
-    assert (again.commit_sequence, dict(again.facts), dict(again.leaves)) == (
+    assert (again.commit_sequence, dict(again.metadata), dict(again.leaves)) == (
         3,
         {"f": b"2"},
         {1: 11, 2: 23, 3: 33, 4: 44},
     )
     assert await again.load([b"dropped", *batch.states]) == {**batch.states, b"dropped": ReplicaState()}
     assert (await again.hints(0, 9, 9_999)).hints == {2: hint(b"after")}
-    assert await again.kept_aside() == batch.keep
+    assert await again.displaced_writes() == batch.displaced
 
 
 async def test_what_a_full_disk_refused_may_be_given_up(folders: Folders) -> None:
     engine = await folders.opened()
-    await engine.write(Batch({b"k": value(5)}, leaves={1: 11}))
+    await engine.write(StorageBatch({b"k": value(5)}, leaves={1: 11}))
     await set_room(engine, 1)
-    with pytest.raises(DiskFull):
-        await engine.write(Batch({b"k": value(6, b"." * 100_000)}, leaves={1: 12}, facts={"f": b"1"}))
+    with pytest.raises(OutOfDiskSpace):
+        await engine.write(StorageBatch({b"k": value(6, b"." * 100_000)}, leaves={1: 12}, metadata={"f": b"1"}))
     await set_room(engine, 1_000_000)
-    await engine.write(Batch({b"other": value(5)}, leaves={2: 22}))
+    await engine.write(StorageBatch({b"other": value(5)}, leaves={2: 22}))
     await engine.close()
     again = await folders.opened()
-    assert (again.commit_sequence, dict(again.facts), dict(again.leaves)) == (2, {}, {1: 11, 2: 22})
+    assert (again.commit_sequence, dict(again.metadata), dict(again.leaves)) == (2, {}, {1: 11, 2: 22})
     assert await again.load([b"k"]) == {b"k": value(5)}

@@ -15,7 +15,7 @@ import pytest
 
 import kvstore
 from kvstore import Delete, Put
-from kvstore.storage.shared_file.changes import KEPT
+from kvstore.storage.shared_file.changes import CHANGES_KEPT
 from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import ClusterHarness, wait_until
 from tests.support.etcd import EtcdCluster
@@ -180,7 +180,7 @@ def test_a_side_has_its_own_token_and_what_it_refuses_is_named(
     assert "refuses 'large'" in ended.err
 
 
-@pytest.mark.parametrize("changes", [300, KEPT + 1])
+@pytest.mark.parametrize("changes", [300, CHANGES_KEPT + 1])
 def test_what_a_follower_has_not_heard_of_arrives(cli: Cli, files: tuple[str, str], changes: int) -> None:
     old, new = files
     write(old, Put("deleted", "1"))
@@ -190,7 +190,7 @@ def test_what_a_follower_has_not_heard_of_arrives(cli: Cli, files: tuple[str, st
             copy.send_signal(signal.SIGSTOP)
             os.waitpid(copy.pid, os.WUNTRACED)
         write(old, Delete("deleted"), *(Put(str(number % 300), str(number)) for number in range(changes)))
-        assert ("comparing every key" in finish(copy)) == (changes > KEPT)
+        assert ("comparing every key" in finish(copy)) == (changes > CHANGES_KEPT)
     assert held(new) == held(old)
 
 

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.storage.sqlite.schema import APPLICATION_ID, MOVED_VERSION
+from kvstore.storage.sqlite.schema import APPLICATION_ID, MEMBERS_CHANGED_VERSION
 from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import is_running, wait_until
 from tests.support.dev_runner import Dev
@@ -110,13 +110,13 @@ def test_a_node_that_can_not_start_ends_all_and_its_last_words_are_shown(dev: De
     (dev.folder / "n2").mkdir()
     with contextlib.closing(sqlite3.connect(dev.folder / "n2" / "kvstore.db")) as database:
         database.execute(f"PRAGMA application_id = {APPLICATION_ID}")
-        database.execute(f"PRAGMA user_version = {MOVED_VERSION + 1}")
+        database.execute(f"PRAGMA user_version = {MEMBERS_CHANGED_VERSION + 1}")
         database.execute("CREATE TABLE of_tomorrow (anything)")
     dev.spawn()
     assert dev.process.wait(60) == 1
     said = dev.err.read_text()
     assert "n2 ended before it was ready" in said
-    assert f"schema version {MOVED_VERSION + 1}" in said
+    assert f"schema version {MEMBERS_CHANGED_VERSION + 1}" in said
     with pytest.raises(ConnectionRefusedError):
         socket.create_connection(("127.0.0.1", dev.base_port), 1)
 

@@ -27,7 +27,7 @@ from kvstore.cluster.model.requests import (
 )
 from kvstore.cluster.protocol.messages import Accept, AcceptedMany, AcceptMany, Outcome, Prepare, PrepareMany, Read
 from kvstore.storage.ballot import NONE
-from kvstore.storage.engine import Damaged
+from kvstore.storage.engine import CorruptState
 from kvstore.storage.record import Record, ReplicaState
 from tests.support.in_process_cluster import MANY_KEYS, TURN_S, Cluster, Fate, form_cluster, until
 from tests.support.message_recorder import Said, accepts, watch
@@ -191,7 +191,7 @@ async def test_what_leaves_memory_before_a_round_is_decided_gets_to_disk_all_the
     sent = [Accept(key, record, NONE) for key, record in zip(keys, records, strict=True)]
     load = node.engine.load
 
-    async def load_slowly(wanted: Sequence[bytes]) -> dict[bytes, ReplicaState | Damaged]:
+    async def load_slowly(wanted: Sequence[bytes]) -> dict[bytes, ReplicaState | CorruptState]:
         await asyncio.sleep(TURN_S * len(wanted))
         return await load(wanted)
 

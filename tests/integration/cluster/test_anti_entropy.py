@@ -29,7 +29,7 @@ from kvstore.cluster.protocol.repair_messages import (
 from kvstore.cluster.repair.anti_entropy import comparison, loop, reconciler
 from kvstore.cluster.replica.hash_trees import LEAVES, HashTrees, digest, pack
 from kvstore.storage.ballot import NONE, unix_ms_of
-from kvstore.storage.engine import Row, RowPage
+from kvstore.storage.engine import RowPage, RowSummary
 from kvstore.storage.keyspace import hash_of
 from kvstore.storage.record import Record, ReplicaState
 from tests.support.in_process_cluster import MANY_KEYS, Cluster, Fate, Node, Rule, form_cluster, until
@@ -158,7 +158,7 @@ def index(node: Node, keys: Iterable[bytes]) -> None:
         found = places[start : bisect_left(places, (behind, b""))]
         states = [(key, node.engine.folder.states[key]) for _, key in found[:limit]]
         page = [
-            Row(
+            RowSummary(
                 key, state.promised, state.ballot, state.version, state.record is not None and not state.record.value, 0
             )
             for key, state in states

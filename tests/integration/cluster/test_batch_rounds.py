@@ -306,7 +306,7 @@ async def on_disk(node: Node) -> tuple[object, ...]:
     folder = node.engine.folder
     sums = await HashTrees(PARTITIONS, {}).rebuild(node.engine)
     assert {leaf: total for leaf, total in folder.leaves.items() if total} == sums
-    return folder.states, folder.kept_aside, sums
+    return folder.states, folder.displaced_writes, sums
 
 
 @pytest.mark.parametrize("seed", range(12))

@@ -35,8 +35,8 @@ from kvstore.cluster.protocol.messages import Accept, Prepare, Read
 from kvstore.cluster.repair.tombstone_gc.collector import PASS_S, PURGE_AFTER_S
 from kvstore.cluster.replica.hash_trees import digest
 from kvstore.storage.ballot import NONE
-from kvstore.storage.engine import Rot
-from kvstore.storage.fences import digest_of
+from kvstore.storage.engine import CorruptRow
+from kvstore.storage.fences import fences_digest
 from kvstore.storage.record import Record
 from tests.integration.cluster.lock_clients import Locker
 from tests.support.in_process_cluster import Cluster, Fate, Node, form_cluster, until
@@ -75,7 +75,7 @@ def assert_trees_are_right(cluster: Cluster) -> None:
         sums = Counter[int]()
         for key, state in node.engine.folder.states.items():
             if (record := state.record) is not None:
-                sums[node.trees.leaf_of(key)] += digest(key, record.ballot, digest_of(record.fences))
+                sums[node.trees.leaf_of(key)] += digest(key, record.ballot, fences_digest(record.fences))
         expected = {leaf: total & (1 << 64) - 1 for leaf, total in sums.items()}
         assert {leaf: total for leaf, total in node.engine.folder.leaves.items() if total} == expected
         assert all(node.trees.sum_of(leaf) == total for leaf, total in expected.items())
@@ -391,7 +391,7 @@ async def test_an_older_folder_keeps_the_fences_that_only_it_was_told_of() -> No
     await cluster.put(0, KEY, b"old", needed=3)
     record = held(cluster)[0]
     assert record is not None
-    await plant(cluster, record.bearing({"lock": 7}), [2])
+    await plant(cluster, record.with_fences({"lock": 7}), [2])
     folder = deepcopy(cluster.nodes[2].engine.folder)
     folder.in_use = False
     await cluster.put(0, b"another key", b"x", needed=3)
@@ -408,7 +408,7 @@ async def test_a_damaged_record_comes_back_with_all_fences(damaged: int) -> None
     node = cluster.nodes[damaged]
     row = node.engine.folder.number_of(KEY)
     node.engine.damage(KEY, "its checksum is wrong")
-    await node.state_loss.quarantine.found([Rot(row, KEY, "its checksum is wrong")])
+    await node.state_loss.quarantine.found([CorruptRow(row, KEY, "its checksum is wrong")])
     await until(lambda: KEY not in node.replica.states.damaged and KEY in node.engine.folder.states)
     of_the_others = ({"lock": 5, "other": 3}, {"lock": 7, "other": 1}, {"lock": 7, "other": 3})
     assert fences(cluster)[damaged] == of_the_others[damaged]

@@ -26,7 +26,7 @@ async def started_without_room() -> tuple[Cluster, Node, MemoryFolder]:
     folder.bytes_free = -1
     node = await cluster.begin(2, folder)
     await asyncio.sleep(A_WHILE_S)
-    assert node.commits.held_up_by is not None
+    assert node.commits.blocked_by is not None
     return cluster, node, folder
 
 
@@ -58,7 +58,7 @@ async def test_it_is_half_of_a_reading_majority_and_no_half_of_a_writing_one() -
     folder.bytes_free = 1 << 40
     await until(lambda: not node.health.bars)
     assert folder.commit_sequence > sequence
-    assert folder.facts[UNVERIFIED_FROM] == b""
+    assert folder.metadata[UNVERIFIED_FROM] == b""
     await asyncio.sleep(A_WHILE_S)
     assert isinstance(await cluster.put(2, KEY, b"more", needed=3), Written)
     await cluster.end(2)

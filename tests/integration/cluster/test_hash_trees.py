@@ -12,7 +12,7 @@ from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.replica import hash_trees
 from kvstore.cluster.replica.hash_trees import LEAVES, HashTrees, pack, unpack
 from kvstore.storage.ballot import NONE
-from kvstore.storage.engine import Batch
+from kvstore.storage.engine import StorageBatch
 from kvstore.storage.keyspace import HASH_BITS, hash_of
 from kvstore.storage.record import Record, ReplicaState
 from tests.integration.storage.children import change
@@ -109,7 +109,7 @@ async def test_rebuilding_goes_through_all_rows_and_forgets_what_was_there(monke
     engine = MemoryEngine()
     await engine.open()
     states = {b"%d" % number: ReplicaState(9, Record(number + 1, 1, False, None)) for number in range(100)}
-    await engine.write(Batch(states | {b"only a promise": ReplicaState(5)}))
+    await engine.write(StorageBatch(states | {b"only a promise": ReplicaState(5)}))
     right = HashTrees(PARTITIONS, {})
     wrong = HashTrees(PARTITIONS, {3: 7})
     for key, state in states.items():
@@ -151,9 +151,9 @@ async def test_a_node_whose_trees_are_lost_sums_them_up_before_it_serves() -> No
     await asyncio.sleep(5)
     folder = await cluster.end(1)
     folder.leaves = {3: 3}
-    folder.leaves_are_lost = True
+    folder.leaves_are_corrupt = True
     await cluster.begin(1, folder)
-    assert not folder.leaves_are_lost, "on disk before it is asked anything"
+    assert not folder.leaves_are_corrupt, "on disk before it is asked anything"
     await cluster.put(1, b"5", b"again")
     await asyncio.sleep(30)
     assert_sound(cluster)

@@ -68,7 +68,8 @@ def hints_of(node: Node) -> list[tuple[bytes, bytes | None, tuple[int, ...], boo
     folder = node.engine.folder
     assert len(node.hints) == len(folder.hints)
     return [
-        (hint.key, hint.record.value, hint.targets, hint.sole) for hint in map(folder.hints.get, sorted(folder.hints))
+        (hint.key, hint.record.value, hint.targets, hint.is_only_copy)
+        for hint in map(folder.hints.get, sorted(folder.hints))
         if hint is not None
     ]  # fmt: skip
 
@@ -357,7 +358,7 @@ async def test_an_eventual_write_that_is_refused_and_cant_be_merged_is_kept_asid
     await promise_to_others(cluster, key)
     written = hinted(await cluster.put(3, key, b"eventual", level=Level.EVENTUAL))
     assert (written.acks, written.replicas) == (1, ("n3",))
-    assert {record.value for record in outsider.engine.folder.kept_aside.values()} == {b"weak", b"eventual"}
+    assert {record.value for record in outsider.engine.folder.displaced_writes.values()} == {b"weak", b"eventual"}
     assert hints_of(outsider) == []
     outsider.context.submit = hand_over
     await asyncio.sleep(REPLAYED_S)
@@ -365,7 +366,7 @@ async def test_an_eventual_write_that_is_refused_and_cant_be_merged_is_kept_asid
     assert isinstance(read, Found)
     assert read.record is not None
     assert (read.record.value, read.record.version) == (b"eventual", written.version)
-    assert outsider.engine.folder.kept_aside == {}
+    assert outsider.engine.folder.displaced_writes == {}
 
 
 async def test_an_eventual_write_that_a_record_from_a_wrong_clock_may_have_beaten_is_unknown() -> None:
@@ -507,7 +508,7 @@ async def test_a_hint_that_is_superseded_is_done_with() -> None:
     await asyncio.sleep(REPLAYED_S)
     assert cluster.values_on_disk(KEY)[2] == b"newer"
     assert hints_of(cluster.nodes[0]) == []
-    assert cluster.nodes[0].engine.folder.kept_aside == {}
+    assert cluster.nodes[0].engine.folder.displaced_writes == {}
     assert len(cluster.nodes[0].displaced_writes) == 0
 
 
@@ -524,7 +525,7 @@ async def test_a_hint_that_a_promise_refuses_is_merged() -> None:
     assert (record.value, record.version) == (b"value", written.version)
     assert record.ballot > written.version + ONE_HOUR / 2, "no accept went past the promise"
     assert hints_of(cluster.nodes[0]) == []
-    assert cluster.nodes[0].engine.folder.kept_aside == {}
+    assert cluster.nodes[0].engine.folder.displaced_writes == {}
 
 
 async def test_a_hint_steps_back_where_a_strong_proposer_is_at_work() -> None:
@@ -539,7 +540,7 @@ async def test_a_hint_steps_back_where_a_strong_proposer_is_at_work() -> None:
     come_back(cluster)
     await asyncio.sleep(REPLAYED_S)
     assert held(target) is None
-    assert len(keeper.engine.folder.kept_aside) == 1
+    assert len(keeper.engine.folder.displaced_writes) == 1
 
 
 async def test_a_target_that_returns_while_its_hint_is_on_its_way_to_the_disk_gets_it() -> None:
@@ -581,7 +582,7 @@ async def test_a_hint_is_never_gone_before_it_is_kept_aside() -> None:
         None,
         written.version,
     )
-    assert list(keeper.engine.folder.kept_aside) == [(KEY, written.version)]
+    assert list(keeper.engine.folder.displaced_writes) == [(KEY, written.version)]
 
 
 async def test_a_hint_older_than_a_floor_is_dropped() -> None:
@@ -701,7 +702,7 @@ async def test_what_is_kept_aside_counts_at_the_bound_and_is_not_dropped() -> No
         await kept.wait()
     refused = await cluster.put(outsider.node_id, key, b"x", level=Level.EVENTUAL)
     assert isinstance(refused, Unavailable)
-    assert len(outsider.engine.folder.kept_aside) == 2
+    assert len(outsider.engine.folder.displaced_writes) == 2
 
 
 async def test_without_room_a_refused_write_is_not_kept_aside_and_nobody_calls_it_written() -> None:
@@ -713,7 +714,7 @@ async def test_without_room_a_refused_write_is_not_kept_aside_and_nobody_calls_i
     for level in (Level.WEAK, Level.EVENTUAL):
         await promise_to_others(cluster, key)
         assert isinstance(await cluster.put(3, key, b"value", level=level, timeout_s=1), Unavailable | Unknown)
-    assert outsider.engine.folder.kept_aside == {}
+    assert outsider.engine.folder.displaced_writes == {}
 
 
 # -- what floors and people ask ----------------------------------------------------------------------------------------

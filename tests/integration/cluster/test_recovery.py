@@ -21,7 +21,7 @@ from kvstore.cluster.recovery.startup_check import RECOVERY
 from kvstore.cluster.recovery.state_loss import LOOK_S
 from kvstore.cluster.replica.hash_trees import digest
 from kvstore.storage.ballot import NONE, ballot_of, unix_ms_of
-from kvstore.storage.engine import FolderDamaged, Rot, ScrubPage
+from kvstore.storage.engine import CorruptRow, DataDirectoryCorrupt, ScrubPage
 from kvstore.storage.record import Record
 from tests.support.in_process_cluster import MANY_KEYS, Cluster, Fate, Node, form_cluster, until
 from tests.support.memory_engine import MemoryEngine, MemoryFolder
@@ -152,7 +152,7 @@ async def test_an_empty_folder_is_filled_before_it_votes() -> None:
     assert_equal(cluster)
     assert (await cluster.get(2, KEYS[3], level=Level.EVENTUAL)).record.value == b"first 3"  # type: ignore[union-attr]
     assert isinstance(await cluster.put(2, KEYS[1], b"with all three", needed=3), Written)
-    assert node.engine.folder.facts[RECOVERY] == b""
+    assert node.engine.folder.metadata[RECOVERY] == b""
 
 
 async def test_an_older_folder_gets_what_it_missed_and_keeps_what_only_it_has() -> None:
@@ -181,7 +181,7 @@ async def test_a_weak_record_that_recovery_pushes_out_is_kept_aside_and_comes_ba
     assert isinstance(await cluster.ask(2, Accept(key, weak, NONE)), Accepted)
     old = copied(cluster.nodes[2])
     await cluster.end(2)
-    settled = records(cluster.nodes[0])[key].under(cluster.nodes[0].ballots.tick(ballot), weak=False)
+    settled = records(cluster.nodes[0])[key].with_ballot(cluster.nodes[0].ballots.tick(ballot), weak=False)
     for node_id in (0, 1):
         assert isinstance(await cluster.ask(node_id, Accept(key, settled, NONE)), Accepted)
     cluster.nodes[0].state_loss.peers.told(2, cluster.nodes[2].state_loss.boot, old.commit_sequence + 1)
@@ -197,24 +197,24 @@ async def test_a_log_that_was_cut_short_is_a_lost_memory_though_nobody_remembers
     lost = [key for key in KEYS if key in folder.states][5:15]
     for key in lost:
         del folder.states[key]
-    folder.was_cut_short = "the log ends in damage"
+    folder.log_truncation_reason = "the log ends in damage"
     node = await cluster.begin(2, folder)
     assert node.health.bars == HealthFlag.RECOVERING
     assert "the log ends in damage" in node.health.reasons[0]
     await recovered(node)
     assert all(records(node)[key] == records(cluster.nodes[0])[key] for key in lost)
-    assert folder.was_cut_short is None
+    assert folder.log_truncation_reason is None
 
 
 async def test_an_interrupted_recovery_begins_anew() -> None:
     """Its folder knows, though by then it is no older than others remember."""
     cluster = await filled()
     folder = await cluster.end(2)
-    folder.was_cut_short = "the log ends in damage"
+    folder.log_truncation_reason = "the log ends in damage"
     cluster.network.treat(Fate.SILENT, Inventory, target=0)
     node = await cluster.begin(2, folder)
     await asyncio.sleep(A_WHILE_S)
-    folder.was_cut_short = None
+    folder.log_truncation_reason = None
     await cluster.end(2)
     node = await cluster.begin(2, folder)
     assert node.health.bars == HealthFlag.RECOVERING
@@ -344,7 +344,7 @@ async def test_a_sole_replica_goes_on_with_what_it_has() -> None:
     cluster = await form_cluster(1)
     await cluster.put(0, b"key", b"value", needed=1)
     folder = await cluster.end(0)
-    folder.was_cut_short = "the log ends in damage"
+    folder.log_truncation_reason = "the log ends in damage"
     node = await cluster.begin(0, folder)
     await recovered(node)
     assert isinstance(await cluster.get(0, b"key"), Found)
@@ -559,7 +559,7 @@ async def test_a_row_that_lost_its_key_sends_the_whole_node_into_recovery() -> N
     row = node.engine.folder.number_of(b"rotten")
 
     async def scrub(after: int, limit: int) -> object:
-        return ScrubPage(1, [Rot(row, None, "its key has rotted")] if b"rotten" in states else [], None)
+        return ScrubPage(1, [CorruptRow(row, None, "its key has rotted")] if b"rotten" in states else [], None)
 
     node.engine.scrub = scrub  # type: ignore[method-assign, assignment]
     await asyncio.sleep(SCRUBBED_S)
@@ -574,14 +574,14 @@ async def test_a_folder_with_pages_that_cannot_be_read_takes_no_part_any_more() 
     node = cluster.nodes[2]
 
     async def scrub(after: int, limit: int) -> object:
-        return ScrubPage(1, [Rot(-1, None, "a page can't be read")], None)
+        return ScrubPage(1, [CorruptRow(-1, None, "a page can't be read")], None)
 
     node.engine.scrub = scrub  # type: ignore[method-assign, assignment]
     await asyncio.sleep(5 * SCRUBBED_S)
     assert node.health.bars == HealthFlag.RECOVERING
     assert "a page can't be read; start this node again" in node.health.reasons[0]
     folder = await cluster.end(2)
-    with pytest.raises(FolderDamaged, match="a page can't be read"):
+    with pytest.raises(DataDirectoryCorrupt, match="a page can't be read"):
         await MemoryEngine(folder).open()
     await recovered(await cluster.begin(2))
     assert_equal(cluster)

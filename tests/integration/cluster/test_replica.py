@@ -14,7 +14,7 @@ from kvstore.cluster.replica.hash_trees import digest
 from kvstore.cluster.replica.record_cache import ENTRY_OVERHEAD_BYTES, STRAYS_MAX, RecordCache
 from kvstore.cluster.runtime.ballot_clock import AHEAD_MS_MAX, BALLOT_MS_SHIFT
 from kvstore.storage.ballot import BALLOT_MAX, NONE
-from kvstore.storage.engine import Damaged
+from kvstore.storage.engine import CorruptState
 from kvstore.storage.record import Record, ReplicaState
 from tests.support.in_process_cluster import Cluster, form_cluster
 
@@ -78,7 +78,7 @@ async def test_a_weak_record_that_is_pushed_out_is_kept_aside_before_the_answer(
     strong = _record(cluster, 0, b"strong")
     await cluster.ask(0, Accept(KEY, weak, NONE))
     assert await cluster.ask(0, Accept(KEY, strong, NONE)) == Accepted(False)
-    assert cluster.nodes[0].engine.folder.kept_aside == {(KEY, weak.version): weak}
+    assert cluster.nodes[0].engine.folder.displaced_writes == {(KEY, weak.version): weak}
 
 
 async def test_what_is_restored_replaces_what_left_memory_meanwhile(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -93,7 +93,7 @@ async def test_what_is_restored_replaces_what_left_memory_meanwhile(monkeypatch:
     assert node.replica.peek(KEY) is not None
     load = node.engine.load
 
-    async def load_while_others_read(keys: Sequence[bytes]) -> dict[bytes, ReplicaState | Damaged]:
+    async def load_while_others_read(keys: Sequence[bytes]) -> dict[bytes, ReplicaState | CorruptState]:
         if b"other" not in keys:
             await cluster.ask(0, Read(b"other", value=True))
             assert node.replica.peek(KEY) is None
@@ -101,7 +101,7 @@ async def test_what_is_restored_replaces_what_left_memory_meanwhile(monkeypatch:
 
     monkeypatch.setattr(node.engine, "load", load_while_others_read)
     await node.commits.wait(await node.replica.relearning.restore({KEY: settled, b"missing": None}, settled.ballot))
-    assert node.engine.folder.kept_aside == {(KEY, weak.version): weak}
+    assert node.engine.folder.displaced_writes == {(KEY, weak.version): weak}
     leaf = node.trees.leaf_of(KEY)
     assert node.trees.sum_of(leaf) == node.engine.folder.leaves[leaf] == digest(KEY, settled.ballot)
 
@@ -118,7 +118,7 @@ async def test_a_row_that_was_only_lost_is_not_thrown_away_with_what_is_restored
     node.replica.states.exclude(KEY, "its index entry has rotted")
     await node.commits.wait(await node.replica.relearning.restore({KEY: settled}, newer.ballot))
     assert node.engine.folder.states[KEY] == ReplicaState(newer.ballot, newer if is_held_by_others else weak)
-    assert node.engine.folder.kept_aside == ({(KEY, weak.version): weak} if is_held_by_others else {})
+    assert node.engine.folder.displaced_writes == ({(KEY, weak.version): weak} if is_held_by_others else {})
     assert KEY not in node.replica.states.damaged
 
 
@@ -131,7 +131,7 @@ async def test_what_was_read_before_a_key_was_restored_does_not_come_back(monkey
     load = node.engine.load
     may_go_on = asyncio.Event()
 
-    async def load_for_long(keys: Sequence[bytes]) -> dict[bytes, ReplicaState | Damaged]:
+    async def load_for_long(keys: Sequence[bytes]) -> dict[bytes, ReplicaState | CorruptState]:
         found = await load(keys)
         await may_go_on.wait()
         return found
@@ -172,7 +172,7 @@ async def test_only_keys_that_were_never_held_are_not_looked_for_on_disk(monkeyp
     asked = list[bytes]()
     load = node.engine.load
 
-    async def noted(keys: Sequence[bytes]) -> dict[bytes, ReplicaState | Damaged]:
+    async def noted(keys: Sequence[bytes]) -> dict[bytes, ReplicaState | CorruptState]:
         asked.extend(keys)
         return await load(keys)
 

@@ -322,7 +322,7 @@ async def test_an_ordinary_restart_is_whole_however_much_it_said_of_itself() -> 
             await cluster.put(0, b"key-%d" % number, b"again", needed=3)
         await asyncio.sleep(LONG_S)
         assert not node.health.bars
-        assert "recovery" not in node.engine.folder.facts
+        assert "recovery" not in node.engine.folder.metadata
 
 
 async def test_what_an_unverified_run_commits_does_not_hide_that_the_folder_is_old() -> None:
@@ -337,8 +337,8 @@ async def test_what_an_unverified_run_commits_does_not_hide_that_the_folder_is_o
     cluster.network.treat(Fate.SILENT, source=2)
     node = await cluster.begin(2, old)
     while node.engine.commit_sequence <= highest:
-        await node.commits.wait(node.commits.set_fact("some", b"fact"))
-    assert int(old.facts[UNVERIFIED_FROM]) < highest
+        await node.commits.wait(node.commits.set_metadata("some", b"fact"))
+    assert int(old.metadata[UNVERIFIED_FROM]) < highest
     await cluster.end(2)
     node = await cluster.begin(2, old)
     assert node.state_loss.verification.standing is Standing.UNVERIFIED
@@ -400,13 +400,13 @@ async def test_what_is_remembered_is_on_disk_and_idle_nodes_come_to_rest() -> No
         await cluster.put(0, b"key-%d" % number, b"value", needed=3)
     await asyncio.sleep(3 * LOOK_S)
     for node in cluster.nodes:
-        written = PeerMemory(node.engine.folder.facts[PEERS])
+        written = PeerMemory(node.engine.folder.metadata[PEERS])
         for other in cluster.nodes:
             if other is not node:
                 assert commits_heard(written, other.node_id) > other.engine.commit_sequence - 2 * GROWTH_WRITTEN
-    before = [node.engine.folder.facts[PEERS] for node in cluster.nodes]
+    before = [node.engine.folder.metadata[PEERS] for node in cluster.nodes]
     await asyncio.sleep(600)
-    assert [node.engine.folder.facts[PEERS] for node in cluster.nodes] == before
+    assert [node.engine.folder.metadata[PEERS] for node in cluster.nodes] == before
 
 
 async def test_one_that_goes_away_is_written_down() -> None:
@@ -416,7 +416,7 @@ async def test_one_that_goes_away_is_written_down() -> None:
     highest = cluster.nodes[2].engine.commit_sequence
     await cluster.end(2)
     await asyncio.sleep(2 * LOOK_S)
-    assert commits_heard(PeerMemory(cluster.nodes[0].engine.folder.facts[PEERS]), 2) >= highest
+    assert commits_heard(PeerMemory(cluster.nodes[0].engine.folder.metadata[PEERS]), 2) >= highest
 
 
 async def test_every_acknowledgement_is_covered_by_what_is_remembered() -> None:

@@ -20,7 +20,7 @@ from kvstore.cluster.replica.barriers import GATE_S
 from kvstore.cluster.replica.partition_operations import PURGE_KEYS
 from kvstore.server.http.parsing.parameters import TIMEOUT_S_MAX
 from kvstore.storage.ballot import NONE, ballot_of, unix_ms_of
-from kvstore.storage.engine import Damaged
+from kvstore.storage.engine import CorruptState
 from kvstore.storage.record import Record, ReplicaState
 from tests.support.in_process_cluster import Cluster, Fate, form_cluster, until
 
@@ -512,7 +512,7 @@ async def test_a_gate_is_answered_once_no_ballot_below_it_can_be_given_out_any_m
     ahead = ballot_of(node.ballots.now_ms() - 1, 0, 0)
     assert isinstance(await cluster.ask(1, Gate(0, ahead)), Gated)
     assert node.ballots.tick() > ahead
-    assert int(node.engine.folder.facts["clock_ceiling_ms"]) > unix_ms_of(ahead)
+    assert int(node.engine.folder.metadata["clock_ceiling_ms"]) > unix_ms_of(ahead)
 
 
 async def test_a_floor_ahead_of_the_clock_is_none() -> None:
@@ -535,7 +535,7 @@ async def test_a_value_that_is_written_while_its_tombstone_is_being_purged_stays
     floor = await sealed(cluster, b"key")
     load = node.engine.load
 
-    async def and_meanwhile(keys: Sequence[bytes]) -> dict[bytes, ReplicaState | Damaged]:
+    async def and_meanwhile(keys: Sequence[bytes]) -> dict[bytes, ReplicaState | CorruptState]:
         node.engine.load = load  # type: ignore[method-assign]
         found = await load(keys)
         assert b"key" in found

@@ -23,7 +23,7 @@ from kvstore.cluster.protocol.heartbeat_messages import Heartbeat
 from kvstore.cluster.protocol.messages import Accept, Accepted, Forward, Forwarded, Held, Prepare, Read, Unhealthy
 from kvstore.cluster.runtime.ballot_clock import AHEAD_MS_MAX
 from kvstore.storage.ballot import NONE, ballot_of
-from kvstore.storage.engine import DiskFull
+from kvstore.storage.engine import OutOfDiskSpace
 from kvstore.storage.record import Record
 from tests.integration.cluster.lock_clients import Locker
 from tests.support.in_process_cluster import Cluster, Fate, form_cluster, until
@@ -399,7 +399,7 @@ async def test_a_write_is_done_while_two_nodes_take_each_other_for_its_primary(k
 async def test_a_full_disk_is_not_filled_with_words_about_it(monkeypatch: pytest.MonkeyPatch) -> None:
     """Where there is no room to give room back either, that was tried, and logged, a hundred times a second."""
     cluster = await form_cluster()
-    reclaim = AsyncMock(side_effect=DiskFull("no room"))
+    reclaim = AsyncMock(side_effect=OutOfDiskSpace("no room"))
     monkeypatch.setattr(cluster.nodes[0].engine, "reclaim", reclaim)
     with capture_logs() as said:
         async with full(cluster, 0):

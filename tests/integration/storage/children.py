@@ -12,7 +12,7 @@ from pathlib import Path
 
 from kvstore.cluster.replica.hash_trees import HashTrees, digest
 from kvstore.storage.ballot import NONE
-from kvstore.storage.engine import Batch, CommitFailed, DiskFull, StorageError
+from kvstore.storage.engine import CommitFailed, OutOfDiskSpace, StorageBatch, StorageError
 from kvstore.storage.keyspace import hash_of
 from kvstore.storage.record import Hint, Record, ReplicaState
 from kvstore.storage.sqlite.engine import SqliteEngine
@@ -21,11 +21,13 @@ from kvstore.storage.sqlite.journals import leaf_sums
 KEYS_PER_BATCH = 5
 
 
-def batch_number(number: int) -> Batch:
+def batch_number(number: int) -> StorageBatch:
     """What the children write: keys of this batch's own, one that every batch overwrites, a kept one and a fact."""
     states = {b"%d/%d" % (number, place): state_number(number) for place in range(KEYS_PER_BATCH)}
     kept = {(b"kept", number): Record(number, number, True, b"kept")}
-    return Batch({**states, b"last": state_number(number)}, kept, {(b"kept", number - 1)}, {"last": b"%d" % number})
+    return StorageBatch(
+        {**states, b"last": state_number(number)}, kept, {(b"kept", number - 1)}, {"last": b"%d" % number}
+    )
 
 
 def state_number(number: int) -> ReplicaState:
@@ -49,8 +51,8 @@ class Trees:
         self.trees = HashTrees(PARTITIONS, {})
         self._ballots: dict[bytes, int] = {}
 
-    def batch(self, number: int) -> Batch:
-        batch = Batch()
+    def batch(self, number: int) -> StorageBatch:
+        batch = StorageBatch()
         for place in range(KEYS_PER_BATCH):
             key = b"%d" % (number * 37 % 300 + place)
             before = self._ballots.pop(key, NONE)
@@ -76,7 +78,7 @@ def hints_of(number: int) -> dict[int, Hint]:
 
 async def write_trees(folder: Path) -> None:
     """Says each batch's number once its write has returned; folds the leaves' journal often."""
-    leaf_sums.FOLD_AFTER = 3
+    leaf_sums.FLUSH_AFTER_COMMITS = 3
     made = Trees()
     engine = SqliteEngine(folder)
     await engine.open()
@@ -99,7 +101,7 @@ async def fill_disk(folder: Path) -> None:
             try:
                 await engine.write(batch)
                 refusals = 0
-            except DiskFull:
+            except OutOfDiskSpace:
                 refusals += 1
         tell(f"full {engine.commit_sequence}")
         assert await engine.load([b"last"]) == {b"last": state_number(engine.commit_sequence)}, "reads go on"
@@ -119,10 +121,10 @@ async def overwrite(folder: Path) -> None:
         await engine.open()
         for number in numbers:
             record = Record(number, number, False, b"%03d" % number * 7_000)
-            batch = Batch({b"%d" % key: ReplicaState(number, record) for key in range(10)})
+            batch = StorageBatch({b"%d" % key: ReplicaState(number, record) for key in range(10)})
             try:
                 await engine.write(batch)
-            except DiskFull:
+            except OutOfDiskSpace:
                 tell("full")
                 await engine.write(batch)
             tell(f"acknowledged {number}")
@@ -139,15 +141,17 @@ async def delete_on_full_disk(folder: Path) -> None:
     await engine.open()
     if not engine.commit_sequence:
         for key in LARGE:
-            await engine.write(Batch({key: ReplicaState(5, Record(5, 5, False, os.urandom(300_000)))}))
+            await engine.write(StorageBatch({key: ReplicaState(5, Record(5, 5, False, os.urandom(300_000)))}))
     fill_up(folder)
     found = await engine.load(LARGE)
     held = {key: state for key in LARGE if isinstance(state := found[key], ReplicaState) and has_value(state)}
     some = dict(list(held.items())[:8])
     promised = engine.commit_sequence + 10
-    await engine.write(Batch({key: ReplicaState(promised, state.record) for key, state in some.items()}))
+    await engine.write(StorageBatch({key: ReplicaState(promised, state.record) for key, state in some.items()}))
     fill_up(folder)
-    await engine.write(Batch({key: ReplicaState(promised, Record(promised, promised, False, None)) for key in some}))
+    await engine.write(
+        StorageBatch({key: ReplicaState(promised, Record(promised, promised, False, None)) for key in some})
+    )
     fill_up(folder)
     tell(f"left {len(held) - len(some)}")
     if len(held) > 10:
@@ -177,7 +181,7 @@ async def look(folder: Path) -> None:
     expected = {key: state for number in range(1, count + 1) for key, state in batch_number(number).states.items()}
     assert await engine.load(list(expected)) == expected
     assert dict(engine.leaves) == dict.fromkeys(range(3), count)
-    tell(f"found {count}, {engine.was_cut_short or 'whole'}")
+    tell(f"found {count}, {engine.log_truncation_reason or 'whole'}")
     await engine.close()
 
 
@@ -242,10 +246,10 @@ async def fill(folder: Path) -> None:
             break
         tell(f"acknowledged {number}")
     attempts = {
-        "write": engine.write(Batch()),
+        "write": engine.write(StorageBatch()),
         "load": engine.load([b"last"]),
         "scan": engine.scan(b"", None, 1, False, 0),
-        "kept_aside": engine.kept_aside(),
+        "kept_aside": engine.displaced_writes(),
     }
     for name, attempt in attempts.items():
         try:

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.cluster.replica.hash_trees import HashTrees, digest
-from kvstore.storage.engine import CommitFailed, FolderLocked
+from kvstore.storage.engine import CommitFailed, DataDirectoryLocked
 from kvstore.storage.keyspace import hash_of
 from kvstore.storage.record import ReplicaState
 from kvstore.storage.sqlite.engine import SqliteEngine
@@ -65,8 +65,8 @@ async def batches_found(folder: Path) -> tuple[int, int]:
     try:
         count = engine.commit_sequence
         if count:
-            assert engine.facts["last"] == b"%d" % count
-            assert await engine.kept_aside() == batch_number(count).keep
+            assert engine.metadata["last"] == b"%d" % count
+            assert await engine.displaced_writes() == batch_number(count).displaced
         expected = {key: state for number in range(1, count + 1) for key, state in batch_number(number).states.items()}
         assert expected == await engine.load(list(expected))
         beyond = [b"%d/%d" % (count + 1, place) for place in range(KEYS_PER_BATCH)]
@@ -93,7 +93,7 @@ async def test_a_second_process_is_refused_and_told_who_holds_the_folder(
 ) -> None:
     holder = child("hold", tmp_path / "data")
     assert next_line(holder) == f"open {holder.pid}"
-    with pytest.raises(FolderLocked, match=rf"process {holder.pid} uses the data folder .*nothing was touched"):
+    with pytest.raises(DataDirectoryLocked, match=rf"process {holder.pid} uses the data folder .*nothing was touched"):
         await SqliteEngine(tmp_path / "data").open()
     refused = child("hold", tmp_path / "data")
     assert next_line(refused).startswith(f"FolderLocked: process {holder.pid} ")

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.storage.engine import Batch
+from kvstore.storage.engine import StorageBatch
 from kvstore.storage.record import Record, ReplicaState
 from kvstore.storage.sqlite import schema
 from kvstore.storage.sqlite.engine import SqliteEngine
@@ -71,7 +71,7 @@ async def test_the_logs_index_has_its_room_from_the_start(tmp_path: Path) -> Non
     reader.execute("SELECT * FROM records").fetchall()  # until it ends, the log can't begin anew
     for number in range(1, 9):
         state = ReplicaState(number, Record(number, number, False, os.urandom(4_000_000)))
-        await engine.write(Batch({b"%d" % number: state}))
+        await engine.write(StorageBatch({b"%d" % number: state}))
     assert (tmp_path / "kvstore.db-wal").stat().st_size > 7_000 * 4_096
     assert room() == (schema.LOG_INDEX_BYTES, True)
     reader.close()

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Callable
 import pytest
 
 from kvstore.storage import group_commit
-from kvstore.storage.engine import Batch, CommitFailed, DiskFull, StorageError
+from kvstore.storage.engine import CommitFailed, OutOfDiskSpace, StorageBatch, StorageError
 from kvstore.storage.group_commit import GroupCommit
 from kvstore.storage.record import Hint, Record, ReplicaState
 from tests.support.memory_engine import MemoryEngine
@@ -19,12 +19,12 @@ class Disk:
 
     def __init__(self) -> None:
         self.engine = MemoryEngine(commit_delay=self._delay)
-        self.batches: list[Batch] = []
+        self.batches: list[StorageBatch] = []
         self._gate = asyncio.Event()
         self._gate.set()
         write = self.engine.write
 
-        async def recorded(batch: Batch) -> None:
+        async def recorded(batch: StorageBatch) -> None:
             self.batches.append(batch)
             await write(batch)
 
@@ -82,13 +82,13 @@ async def test_everything_of_one_turn_is_one_transaction(disk: Disk, commits: Gr
     loop = asyncio.get_running_loop()
     for number in range(1, 4):
         loop.call_soon(commits.put, b"%d" % number, state(number))
-    loop.call_soon(commits.set_fact, "f", b"1")
-    ticket = commits.keep(b"k", Record(7, 7, True, b"kept"))
+    loop.call_soon(commits.set_metadata, "f", b"1")
+    ticket = commits.put_displaced(b"k", Record(7, 7, True, b"kept"))
     await commits.wait(ticket)
     assert ticket == commits.committed == 1
     (batch,) = disk.batches
     assert list(batch.states) == [b"1", b"2", b"3"]
-    assert batch.facts == {"f": b"1"}
+    assert batch.metadata == {"f": b"1"}
     assert disk.engine.commit_sequence == 1
 
 
@@ -153,24 +153,24 @@ async def test_nobody_is_called_before_the_commit_and_all_are_in_order(disk: Dis
     disk.hold()
     called: list[str] = []
     first = commits.put(b"a", state(1))
-    commits.when(first, lambda: called.append(f"1 {commits.committed}"))
+    commits.on_durable(first, lambda: called.append(f"1 {commits.committed}"))
     await turns()
     second = commits.put(b"b", state(2))
-    commits.when(second, lambda: called.append(f"3 {commits.committed}"))
-    commits.when(first, lambda: called.append(f"2 {commits.committed}"))
+    commits.on_durable(second, lambda: called.append(f"3 {commits.committed}"))
+    commits.on_durable(first, lambda: called.append(f"2 {commits.committed}"))
     await turns(50)
     assert called == []
     disk.let_go()
     await commits.wait(second)
     assert called == ["1 1", "2 1", "3 2"]
-    commits.when(first, lambda: called.append("at once"))
+    commits.on_durable(first, lambda: called.append("at once"))
     assert called[-1] == "at once"
 
 
 async def test_a_callback_sees_its_state_on_disk(disk: Disk, commits: GroupCommit) -> None:
     seen: list[bool] = []
     ticket = commits.put(b"a", state(1))
-    commits.when(ticket, lambda: seen.append(disk.engine.folder.states == {b"a": state(1)}))
+    commits.on_durable(ticket, lambda: seen.append(disk.engine.folder.states == {b"a": state(1)}))
     await commits.wait(ticket)
     assert seen == [True]
 
@@ -179,9 +179,9 @@ async def test_a_callback_may_put_more(disk: Disk, commits: GroupCommit) -> None
     done = asyncio.Event()
 
     def again() -> None:
-        commits.when(commits.put(b"b", state(2)), done.set)
+        commits.on_durable(commits.put(b"b", state(2)), done.set)
 
-    commits.when(commits.put(b"a", state(1)), again)
+    commits.on_durable(commits.put(b"a", state(1)), again)
     await asyncio.wait_for(done.wait(), 5)
     assert disk.engine.folder.states == {b"a": state(1), b"b": state(2)}
 
@@ -196,11 +196,11 @@ async def test_a_callback_that_fails_stops_no_other(commits: GroupCommit) -> Non
         raise mishap
 
     ticket = commits.put(b"a", state(1))
-    commits.when(ticket, lambda: called.append(1))
-    commits.when(ticket, fail)
-    commits.when(ticket, lambda: called.append(2))
+    commits.on_durable(ticket, lambda: called.append(1))
+    commits.on_durable(ticket, fail)
+    commits.on_durable(ticket, lambda: called.append(2))
     await commits.wait(ticket)
-    commits.when(ticket, fail)
+    commits.on_durable(ticket, fail)
     assert (called, reported) == ([1, 2], [mishap, mishap])
     await commits.wait(commits.put(b"b", state(2)))
 
@@ -214,13 +214,13 @@ async def test_the_last_state_of_a_key_in_a_batch_wins(disk: Disk, commits: Grou
 async def test_of_keeping_and_forgetting_the_later_wins(disk: Disk, commits: GroupCommit) -> None:
     first = Record(1, 1, True, b"1")
     second = Record(2, 2, True, b"2")
-    commits.keep(b"k", first)
-    commits.forget(b"k", 1)
-    commits.forget(b"k", 2)
-    await commits.wait(commits.keep(b"k", second))
-    assert (disk.batches[0].keep, disk.batches[0].forget) == ({(b"k", 2): second}, {(b"k", 1)})
-    await commits.wait(commits.forget(b"k", 2))
-    assert await disk.engine.kept_aside() == {}
+    commits.put_displaced(b"k", first)
+    commits.drop_displaced(b"k", 1)
+    commits.drop_displaced(b"k", 2)
+    await commits.wait(commits.put_displaced(b"k", second))
+    assert (disk.batches[0].displaced, disk.batches[0].drop_displaced) == ({(b"k", 2): second}, {(b"k", 1)})
+    await commits.wait(commits.drop_displaced(b"k", 2))
+    assert await disk.engine.displaced_writes() == {}
 
 
 async def test_stopping_commits_all_that_was_put(disk: Disk, commits: GroupCommit) -> None:
@@ -254,11 +254,11 @@ async def test_after_a_failed_commit_nobody_is_told_that_it_is_durable(
     disk.hold()
     disk.engine.fail_next_commit("no space left", applied=True)
     first = commits.put(b"a", state(1))
-    commits.when(first, lambda: called.append(1))
+    commits.on_durable(first, lambda: called.append(1))
     waiting = asyncio.ensure_future(commits.wait(first))
     await turns()
     second = commits.put(b"b", state(2))
-    commits.when(second, lambda: called.append(2))
+    commits.on_durable(second, lambda: called.append(2))
     disk.let_go()
     with pytest.raises(CommitFailed, match="no space left"):
         await waiting
@@ -293,11 +293,11 @@ async def test_a_full_disk_holds_everything_back_in_order_until_there_is_room(
     folder.bytes_free = 0
     called: list[int] = []
     first = commits.put(b"a", state(2))
-    commits.when(first, lambda: called.append(1))
-    await until(lambda: commits.held_up_by is not None)
+    commits.on_durable(first, lambda: called.append(1))
+    await until(lambda: commits.blocked_by is not None)
     second = commits.put(b"a", state(3))
     commits.set_leaf(5, 55)
-    commits.when(second, lambda: called.append(2))
+    commits.on_durable(second, lambda: called.append(2))
     waiting = asyncio.ensure_future(commits.wait(second))
     tried = len(disk.batches)
     await until(lambda: len(disk.batches) > tried + 3)
@@ -305,7 +305,7 @@ async def test_a_full_disk_holds_everything_back_in_order_until_there_is_room(
     assert folder.states == {b"before": state(1)}
     folder.bytes_free = 1
     await waiting
-    assert (called, commits.held_up_by, failures) == ([1, 2], None, [])
+    assert (called, commits.blocked_by, failures) == ([1, 2], None, [])
     assert folder.states == {b"before": state(1), b"a": state(3)}
     assert folder.commit_sequence == 3, "each batch once, though it was tried often"
     assert disk.batches[-2].states == {b"a": state(2)}
@@ -318,16 +318,16 @@ async def test_stopping_while_the_disk_is_full_ends_and_tells_those_who_wait(
     disk.engine.folder.bytes_free = 0
     called: list[int] = []
     first = commits.put(b"a", state(1))
-    commits.when(first, lambda: called.append(1))
+    commits.on_durable(first, lambda: called.append(1))
     waiting = [asyncio.ensure_future(commits.wait(first))]
-    await until(lambda: commits.held_up_by is not None)
+    await until(lambda: commits.blocked_by is not None)
     waiting.append(asyncio.ensure_future(commits.wait(commits.put(b"b", state(2)))))
     await turns()
     await asyncio.wait_for(commits.stop(), 5)
     for waiter in waiting:
-        with pytest.raises(DiskFull):
+        with pytest.raises(OutOfDiskSpace):
             await waiter
-    with pytest.raises(DiskFull):
+    with pytest.raises(OutOfDiskSpace):
         await commits.wait(first)
     disk.engine.folder.bytes_free = 1
     await turns(20)
@@ -340,7 +340,7 @@ async def test_stopping_while_the_disk_is_full_writes_what_it_can_if_room_comes_
     monkeypatch.setattr(group_commit, "RETRY_S", 0)
     disk.engine.folder.bytes_free = 0
     commits.put(b"a", state(1))
-    await until(lambda: commits.held_up_by is not None)
+    await until(lambda: commits.blocked_by is not None)
     disk.engine.folder.bytes_free = 1
     await commits.stop()
     assert disk.engine.folder.states == {b"a": state(1)}
@@ -352,7 +352,7 @@ async def test_a_commit_that_fails_behind_a_full_disk_is_a_failure(
     monkeypatch.setattr(group_commit, "RETRY_S", 0)
     disk.engine.folder.bytes_free = 0
     commits.put(b"a", state(1))
-    await until(lambda: commits.held_up_by is not None)
+    await until(lambda: commits.blocked_by is not None)
     disk.engine.fail_next_commit("fsync failed")
     disk.engine.folder.bytes_free = 1
     await until(lambda: bool(failures))
@@ -371,10 +371,10 @@ async def test_of_dropping_and_putting_the_later_wins(disk: Disk, commits: Group
 
 async def test_of_keeping_and_dropping_a_hint_the_later_wins(disk: Disk, commits: GroupCommit) -> None:
     hint = Hint(b"k", Record(1, 1, True, b"v"), (1,), False)
-    commits.hint(1, hint)
+    commits.put_hint(1, hint)
     commits.drop_hint(1)
     commits.drop_hint(2)
-    await commits.wait(commits.hint(2, hint))
+    await commits.wait(commits.put_hint(2, hint))
     assert (disk.batches[0].hints, disk.batches[0].drop_hints) == ({2: hint}, {1})
     await commits.wait(commits.drop_hint(2))
     assert disk.engine.folder.hints == {}
@@ -394,13 +394,13 @@ async def test_leaves_go_with_the_rows_that_changed_them(disk: Disk, commits: Gr
 
 async def test_all_leaves_are_written_in_place_of_what_was_lost(disk: Disk, commits: GroupCommit) -> None:
     disk.engine.folder.leaves = {9: 9}
-    disk.engine.folder.leaves_are_lost = True
+    disk.engine.folder.leaves_are_corrupt = True
     commits.set_leaf(1, 10)
     commits.put(b"a", state(1))
     ticket = commits.set_all_leaves({1: 11, 2: 22})
     commits.set_leaf(2, 23)
     await commits.wait(ticket)
-    assert (disk.engine.folder.leaves, disk.engine.folder.leaves_are_lost) == ({1: 11, 2: 23}, False)
+    assert (disk.engine.folder.leaves, disk.engine.folder.leaves_are_corrupt) == ({1: 11, 2: 23}, False)
     await commits.wait(commits.set_all_leaves({}))
     assert disk.engine.folder.leaves == {}, "a batch of nothing else is written too"
 
@@ -436,7 +436,7 @@ async def test_work_that_must_be_alone_waits_for_the_transaction_and_the_next_on
         await may_end.wait()
         return "done"
 
-    working = asyncio.create_task(commits.alone(work))
+    working = asyncio.create_task(commits.run_exclusive(work))
     await turns()
     assert order == []
     disk.let_go()
@@ -452,10 +452,10 @@ async def test_work_that_must_be_alone_waits_for_the_transaction_and_the_next_on
 
 async def test_an_idle_writer_does_it_at_once_and_gives_what_it_raises(commits: GroupCommit) -> None:
     async def work() -> None:
-        raise DiskFull("no room")
+        raise OutOfDiskSpace("no room")
 
-    with pytest.raises(DiskFull):
-        await commits.alone(work)
+    with pytest.raises(OutOfDiskSpace):
+        await commits.run_exclusive(work)
     await commits.wait(commits.put(b"a", state(1)))
 
 
@@ -468,7 +468,7 @@ async def test_work_whose_caller_has_gone_is_not_done(disk: Disk, commits: Group
     async def work() -> None:
         done.append(1)
 
-    working = asyncio.create_task(commits.alone(work))
+    working = asyncio.create_task(commits.run_exclusive(work))
     await turns()
     working.cancel()
     disk.let_go()
@@ -484,10 +484,10 @@ async def test_a_commit_that_fails_in_such_work_ends_the_writer(
         raise CommitFailed("the disk is gone")
 
     with pytest.raises(CommitFailed):
-        await commits.alone(work)
+        await commits.run_exclusive(work)
     assert len(failures) == 1
     with pytest.raises(StorageError):
-        await commits.alone(work)
+        await commits.run_exclusive(work)
 
 
 async def test_what_waits_when_the_writer_ends_is_told(disk: Disk, commits: GroupCommit) -> None:
@@ -497,9 +497,9 @@ async def test_what_waits_when_the_writer_ends_is_told(disk: Disk, commits: Grou
         raise AssertionError("nothing is to be done any more")
 
     with pytest.raises(StorageError):
-        await commits.alone(work)
+        await commits.run_exclusive(work)
 
 
 async def test_a_leaf_that_was_mended_is_written_though_no_row_is(disk: Disk, commits: GroupCommit) -> None:
-    await commits.wait(commits.mend_leaf(3, 17))
+    await commits.wait(commits.repair_leaf(3, 17))
     assert disk.engine.folder.leaves == {3: 17}

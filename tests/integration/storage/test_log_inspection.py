@@ -19,10 +19,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvstore.storage.engine import CUT_SHORT_FACT, Batch, FolderUnusable
-from kvstore.storage.sqlite.data_directory import CUT_LOG_NAME
+from kvstore.storage.engine import LOG_TRUNCATED_METADATA, DataDirectoryUnusable, StorageBatch
+from kvstore.storage.sqlite.data_directory import LOG_TRUNCATED_MARKER
 from kvstore.storage.sqlite.engine import SqliteEngine
-from kvstore.storage.sqlite.log_inspection import damage_of_log
+from kvstore.storage.sqlite.log_inspection import find_log_corruption
 from tests.integration.storage.children import batch_number
 from tests.support.repository import ROOT
 
@@ -84,7 +84,7 @@ class Log:
     def check(self, log: bytes, everything: int = BATCHES) -> str | None:
         """What is said of the log, after seeing that it is said if and only if commits are gone."""
         shown = self.commits_shown(log)
-        said = damage_of_log(log)
+        said = find_log_corruption(log)
         assert (shown < everything) == (said is not None), (shown, said)
         return said
 
@@ -118,7 +118,7 @@ def log(killed: Path, tmp_path_factory: pytest.TempPathFactory) -> Log:
 def test_a_sound_log_an_empty_one_and_a_header_alone(log: Log) -> None:
     assert log.check(log.content) is None
     for size in (0, 1, HEADER - 1, HEADER, HEADER + 1, HEADER + FRAME - 1):
-        assert damage_of_log(log.content[:size]) is None
+        assert find_log_corruption(log.content[:size]) is None
 
 
 @settings(max_examples=50)
@@ -453,30 +453,30 @@ async def test_the_engine_says_so_until_it_is_told_that_all_is_recovered(
         engine = SqliteEngine(folder)
         await engine.open()
         assert engine.commit_sequence == 9
-        assert engine.was_cut_short is not None
-        assert "at least 11 transactions" in engine.was_cut_short
+        assert engine.log_truncation_reason is not None
+        assert "at least 11 transactions" in engine.log_truncation_reason
         assert await engine.load(list(batch_number(9).states)) == batch_number(9).states
-        assert not (folder / CUT_LOG_NAME).exists(), "it is a fact now"
+        assert not (folder / LOG_TRUNCATED_MARKER).exists(), "it is a fact now"
         if restart < 2:
             await engine.close()
-    await engine.write(Batch(facts={CUT_SHORT_FACT: b""}))
-    assert engine.was_cut_short is None
+    await engine.write(StorageBatch(metadata={LOG_TRUNCATED_METADATA: b""}))
+    assert engine.log_truncation_reason is None
     await engine.close()
     engine = SqliteEngine(folder)
     await engine.open()
-    assert engine.was_cut_short is None
+    assert engine.log_truncation_reason is None
     await engine.close()
 
 
 async def test_what_was_found_outlasts_a_crash_before_it_is_a_fact(killed: Path, log: Log, tmp_path: Path) -> None:
     """The proof in the log may be overwritten by then."""
     folder = copy_with(killed, tmp_path / "data", log.content)
-    (folder / CUT_LOG_NAME).write_text("found before the crash")
+    (folder / LOG_TRUNCATED_MARKER).write_text("found before the crash")
     engine = SqliteEngine(folder)
     await engine.open()
-    assert engine.was_cut_short == "found before the crash"
+    assert engine.log_truncation_reason == "found before the crash"
     await engine.close()
-    assert not (folder / CUT_LOG_NAME).exists()
+    assert not (folder / LOG_TRUNCATED_MARKER).exists()
 
 
 async def test_a_sound_log_is_taken_over_and_emptied(killed: Path, log: Log, tmp_path: Path) -> None:
@@ -486,11 +486,11 @@ async def test_a_sound_log_is_taken_over_and_emptied(killed: Path, log: Log, tmp
     for expected in (BATCHES - 1, BATCHES):
         engine = SqliteEngine(folder)
         await engine.open()
-        assert engine.was_cut_short is None
+        assert engine.log_truncation_reason is None
         assert engine.commit_sequence == expected
         assert (folder / LOG).stat().st_size == 0
-        await engine.write(Batch(facts={"short": b"transaction"}))
-        assert damage_of_log((folder / LOG).read_bytes()) is None
+        await engine.write(StorageBatch(metadata={"short": b"transaction"}))
+        assert find_log_corruption((folder / LOG).read_bytes()) is None
         left = {name: (folder / name).read_bytes() for name in (DATABASE, LOG)}
         await engine.close()
         for name, content in left.items():  # as if it had been killed
@@ -503,7 +503,9 @@ async def left_by_a_crash(folder: Path, *, checkpointed: bool) -> Log:
     await engine.open()
     for number in range(1, 100):
         await engine.write(batch_number(number))
-        await engine.fold()  # This keeps the batches out of the state journal, whose rows would take another commit.
+        await (
+            engine.flush_journal()
+        )  # This keeps the batches out of the state journal, whose rows would take another commit.
     await engine.close()
     engine = SqliteEngine(folder)
     await engine.open()
@@ -532,7 +534,9 @@ async def test_a_database_that_no_longer_fits_what_is_left_of_its_log_is_refused
     log = await left_by_a_crash(folder, checkpointed=True)
     (folder / LOG).write_bytes(log.flipped(log.at(log.commits[4] + 1, 100)))
     for _ in range(2):
-        with pytest.raises(FolderUnusable, match=r"(?s)was cut short.*does not fit the database.*start with a new one"):
+        with pytest.raises(
+            DataDirectoryUnusable, match=r"(?s)was cut short.*does not fit the database.*start with a new one"
+        ):
             await SqliteEngine(folder).open()
 
 
@@ -559,7 +563,7 @@ async def test_indexes_that_do_not_fit_when_a_log_was_cut_are_made_anew(tmp_path
     assert complaint_about(copy / DATABASE) != "ok"
     engine = SqliteEngine(folder)
     await engine.open()
-    assert engine.was_cut_short is not None
+    assert engine.log_truncation_reason is not None
     assert engine.commit_sequence == 99
     keys = [key for key in batch_number(77).states if key != b"last"]
     assert await engine.load(keys) == {key: batch_number(77).states[key] for key in keys}

@@ -10,7 +10,14 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.storage.engine import Batch, CommitFailed, CommitMetDamage, FolderDamaged, PagesDamaged, StorageError
+from kvstore.storage.engine import (
+    CommitFailed,
+    CommitHitCorruption,
+    CorruptPages,
+    DataDirectoryCorrupt,
+    StorageBatch,
+    StorageError,
+)
 from kvstore.storage.record import Record
 from kvstore.storage.sqlite.engine import SqliteEngine
 from tests.integration.storage.test_scrub import (
@@ -33,37 +40,37 @@ VALUE = b"the value of number %04d" % VICTIM
 async def malformed(tmp_path: Path) -> Path:
     """A folder with a page of rows that nobody can make sense of."""
     folder = tmp_path / "data"
-    overwrite_page(await written(folder, Batch(STATES)), VALUE, TABLE_LEAF)
+    overwrite_page(await written(folder, StorageBatch(STATES)), VALUE, TABLE_LEAF)
     return folder
 
 
 async def test_a_listing_of_malformed_pages_says_that_they_are(malformed: Path) -> None:
     engine = await opened(malformed)
-    with pytest.raises(PagesDamaged, match="malformed"):
+    with pytest.raises(CorruptPages, match="malformed"):
         await engine.rows(0, 1 << 32, None, 1000)
-    with pytest.raises(PagesDamaged, match="malformed"):
+    with pytest.raises(CorruptPages, match="malformed"):
         await engine.scan(b"", None, 1000, True, 1 << 30)
     await engine.close()
 
 
 async def test_what_is_kept_aside_on_malformed_pages(tmp_path: Path) -> None:
     kept = {(b"kept", 5): Record(5, 5, True, b"the value that is kept aside")}
-    overwrite_page(await written(tmp_path, Batch(keep=kept)), b"the value that is kept aside", TABLE_LEAF)
+    overwrite_page(await written(tmp_path, StorageBatch(displaced=kept)), b"the value that is kept aside", TABLE_LEAF)
     engine = await opened(tmp_path)
-    with pytest.raises(PagesDamaged, match="malformed"):
-        await engine.kept_aside()
+    with pytest.raises(CorruptPages, match="malformed"):
+        await engine.displaced_writes()
     await engine.close()
 
 
 @pytest.mark.parametrize(("marker", "kind"), [(VALUE, TABLE_LEAF), (KEY, INDEX_LEAF)])
 async def test_a_commit_that_meets_malformed_pages_is_the_last(tmp_path: Path, marker: bytes, kind: int) -> None:
-    overwrite_page(await written(tmp_path, Batch(STATES)), marker, kind)
+    overwrite_page(await written(tmp_path, StorageBatch(STATES)), marker, kind)
     engine = await opened(tmp_path)
-    with pytest.raises(CommitMetDamage, match="malformed"):
-        await engine.write(Batch({KEY: state_of(VICTIM)}))
+    with pytest.raises(CommitHitCorruption, match="malformed"):
+        await engine.write(StorageBatch({KEY: state_of(VICTIM)}))
     with pytest.raises(CommitFailed):
-        await engine.write(Batch({b"another": state_of(1)}))
-    engine.condemn("a commit failed")
+        await engine.write(StorageBatch({b"another": state_of(1)}))
+    engine.mark_corrupt("a commit failed")
     await engine.close()
 
 
@@ -90,27 +97,27 @@ async def test_a_database_that_cannot_be_read_is_damaged_not_unusable(
     tmp_path: Path, damage: Callable[[Path], None]
 ) -> None:
     """So that a node sets it aside, and learns all anew."""
-    damage(await written(tmp_path, Batch(STATES)))
-    with pytest.raises(FolderDamaged):
+    damage(await written(tmp_path, StorageBatch(STATES)))
+    with pytest.raises(DataDirectoryCorrupt):
         await opened(tmp_path)
 
 
 async def test_a_condemned_folder_is_set_aside_as_a_whole(malformed: Path) -> None:
     engine = await opened(malformed)
-    engine.condemn("for this reason")
+    engine.mark_corrupt("for this reason")
     assert len(await engine.load(list(STATES))) == len(STATES), "until it is closed it can be used"
     await engine.close()
     for _ in range(2):
-        with pytest.raises(FolderDamaged, match="for this reason"):
+        with pytest.raises(DataDirectoryCorrupt, match="for this reason"):
             await opened(malformed)
     rotten = (malformed / "kvstore.db").read_bytes()
     aside = SqliteEngine.set_aside(malformed)
     assert aside.read_bytes() == rotten
     assert (malformed / "to-be-set-aside.damaged-1").read_text() == "for this reason"
     engine = await opened(malformed)
-    await engine.write(Batch({KEY: state_of(VICTIM)}))
+    await engine.write(StorageBatch({KEY: state_of(VICTIM)}))
     assert (await engine.rows(0, 1 << 32, None, 1000)).complete
-    engine.condemn("for another reason")
+    engine.mark_corrupt("for another reason")
     await engine.close()
     assert SqliteEngine.set_aside(malformed).name == "kvstore.db.damaged-2"
     assert aside.read_bytes() == rotten, "nothing is deleted"
@@ -138,11 +145,11 @@ async def test_setting_aside_that_was_cut_short_is_gone_on_with(
         patched.setattr(Path, "rename", rename_some)
         with pytest.raises(KeyboardInterrupt):
             SqliteEngine.set_aside(malformed)
-    with pytest.raises(FolderDamaged, match="when it was last used"):
+    with pytest.raises(DataDirectoryCorrupt, match="when it was last used"):
         await opened(malformed)
     SqliteEngine.set_aside(malformed)
     engine = await opened(malformed)
-    assert engine.was_cut_short is None
+    assert engine.log_truncation_reason is None
     assert (await engine.rows(0, 1 << 32, None, 1000)).rows == []
     await engine.close()
 
@@ -150,6 +157,6 @@ async def test_setting_aside_that_was_cut_short_is_gone_on_with(
 async def test_the_note_is_the_folders_not_the_engines(tmp_path: Path) -> None:
     """It may be left behind by one that is closed, or never was opened."""
     engine = SqliteEngine(tmp_path)
-    engine.condemn("for this reason")
+    engine.mark_corrupt("for this reason")
     with pytest.raises(StorageError, match="for this reason"):
         await engine.open()

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.storage.engine import Batch, ScanPage, WriteLocked
+from kvstore.storage.engine import ScanPage, StorageBatch, WriteLocked
 from kvstore.storage.record import Record, ReplicaState
 from kvstore.storage.sqlite import schema
 from kvstore.storage.sqlite.engine import SqliteEngine
@@ -29,8 +29,8 @@ def stranger(tmp_path: Path) -> Iterator[sqlite3.Connection]:
     connection.close()
 
 
-def large(number: int) -> Batch:
-    return Batch({b"%d" % number: ReplicaState(number, Record(number, number, False, os.urandom(20_000)))})
+def large(number: int) -> StorageBatch:
+    return StorageBatch({b"%d" % number: ReplicaState(number, Record(number, number, False, os.urandom(20_000)))})
 
 
 async def test_a_long_read_holds_up_no_write_and_the_log_is_emptied_behind_it(
@@ -109,7 +109,7 @@ async def test_another_programs_write_lock_is_waited_for_and_undoes_nothing(
     await engine.open()
     await engine.write(large(1))
     stranger.execute("BEGIN IMMEDIATE")
-    many = Batch({b"many/%d" % number: ReplicaState(2, Record(2, 2, False, b"v")) for number in range(9)})
+    many = StorageBatch({b"many/%d" % number: ReplicaState(2, Record(2, 2, False, b"v")) for number in range(9)})
     for batch in (large(2), many):  # rows, and an entry of the journal alone
         with pytest.raises(WriteLocked, match="another program"):
             await engine.write(batch)
@@ -125,9 +125,9 @@ async def test_another_programs_write_lock_is_waited_for_and_undoes_nothing(
 async def test_all_is_listed_while_another_program_may_write(tmp_path: Path, stranger: sqlite3.Connection) -> None:
     """What was written last stands in the journal, and can't be given its rows."""
 
-    def small(first: int, behind: int, ballot: int) -> Batch:
+    def small(first: int, behind: int, ballot: int) -> StorageBatch:
         record = Record(ballot, ballot, False, b"%d" % ballot)
-        return Batch({b"key/%03d" % number: ReplicaState(ballot, record) for number in range(first, behind)})
+        return StorageBatch({b"key/%03d" % number: ReplicaState(ballot, record) for number in range(first, behind)})
 
     async def listed(values: bool) -> list[ScanPage]:
         pages = [await engine.scan(b"key/", None, 7, values, 1 << 20)]
@@ -138,7 +138,7 @@ async def test_all_is_listed_while_another_program_may_write(tmp_path: Path, str
     engine = SqliteEngine(tmp_path)
     await engine.open()
     await engine.write(small(0, 40, 1))
-    await engine.fold()
+    await engine.flush_journal()
     await engine.write(small(30, 60, 2))
     stranger.execute("BEGIN IMMEDIATE")
     meanwhile = [await listed(values) for values in (True, False)]

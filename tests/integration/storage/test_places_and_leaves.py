@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.storage.engine import Batch, DiskFull, FolderUnusable, Row
+from kvstore.storage.engine import DataDirectoryUnusable, OutOfDiskSpace, RowSummary, StorageBatch
 from kvstore.storage.keyspace import hash_of
 from kvstore.storage.record import Record, ReplicaState
 from kvstore.storage.sqlite import schema
@@ -28,7 +28,7 @@ async def opened(folder: Path) -> SqliteEngine:
     return engine
 
 
-async def written(folder: Path, *batches: Batch) -> Path:
+async def written(folder: Path, *batches: StorageBatch) -> Path:
     """A closed folder that holds the batches; its database file."""
     engine = await opened(folder)
     for batch in batches:
@@ -50,7 +50,7 @@ def ask(database: Path, query: str, *parameters: object) -> list[tuple[object, .
 
 @pytest.mark.parametrize(
     ("query", "parameters", "index"),
-    [(schema.ROWS_BY_PLACE, 5, "records_by_place"), (schema.PURGEABLE, 4, "records_to_purge")],
+    [(schema.ROWS_BY_HASH, 5, "records_by_place"), (schema.PURGEABLE, 4, "records_to_purge")],
 )
 async def test_a_range_of_places_is_a_range_of_an_index(
     tmp_path: Path, query: str, parameters: int, index: str
@@ -74,14 +74,16 @@ async def test_only_what_may_be_purged_is_in_the_index_for_it(tmp_path: Path) ->
     states = {b"%d" % number: value(number + 1) for number in range(500)}
     states |= {b"gone": ReplicaState(5, Record(5, 5, False, None)), b"promise": ReplicaState(5)}
     states |= {b"expires": ReplicaState(5, Record(5, 5, False, b"v", "", 77))}
-    database = await written(tmp_path, Batch(states), Batch({b"7": ReplicaState(900, Record(900, 900, False, None))}))
+    database = await written(
+        tmp_path, StorageBatch(states), StorageBatch({b"7": ReplicaState(900, Record(900, 900, False, None))})
+    )
     query = f"SELECT key FROM records INDEXED BY records_to_purge WHERE {schema.MAY_BE_PURGED}"
     assert {row[0] for row in ask(database, query)} == {b"gone", b"promise", b"expires", b"7"}
 
 
 async def test_a_row_that_lies_at_a_wrong_place_is_not_listed_there(tmp_path: Path) -> None:
     states = {b"%d" % number: ReplicaState(number + 1) for number in range(50)}
-    database = await written(tmp_path, Batch(states))
+    database = await written(tmp_path, StorageBatch(states))
     keys = sorted(states, key=hash_of)
     wrong = hash_of(keys[30])
     for key in keys[10:20]:
@@ -102,11 +104,11 @@ async def test_a_row_that_lies_at_a_wrong_place_is_not_listed_there(tmp_path: Pa
 
 
 async def test_a_rotten_row_is_listed_with_what_can_be_read_of_it(tmp_path: Path) -> None:
-    database = await written(tmp_path, Batch({b"k": value(5), b"other": value(5)}))
+    database = await written(tmp_path, StorageBatch({b"k": value(5), b"other": value(5)}))
     ask(database, "UPDATE records SET promised = 'text', origin = x'00' WHERE key = ?", b"k")
     ask(database, "UPDATE records SET key = 'other' WHERE key = ?", b"other")
     engine = await opened(tmp_path)
-    assert (await engine.rows(0, SPACE, None, 9)).rows == [Row(b"k", 0, 5, 0, False, 0)]
+    assert (await engine.rows(0, SPACE, None, 9)).rows == [RowSummary(b"k", 0, 5, 0, False, 0)]
     await engine.close()
 
 
@@ -117,7 +119,7 @@ async def test_a_rotten_row_is_listed_with_what_can_be_read_of_it(tmp_path: Path
 async def test_the_journal_is_folded_and_no_sum_is_lost(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, restart_every: int
 ) -> None:
-    monkeypatch.setattr(leaf_sums, "FOLD_AFTER", 5)
+    monkeypatch.setattr(leaf_sums, "FLUSH_AFTER_COMMITS", 5)
     expected: dict[int, int] = {}
     engine = await opened(tmp_path)
     for number in range(1, 60):
@@ -128,10 +130,10 @@ async def test_the_journal_is_folded_and_no_sum_is_lost(
             engine = await opened(tmp_path)
             assert dict(engine.leaves) == expected
         leaves = {number: number, number * 131 % 1_000: number, 7: number, 128 * number: 1}
-        await engine.write(Batch(leaves=leaves))
+        await engine.write(StorageBatch(leaves=leaves))
         expected |= leaves
         if number % 10 == 0:
-            await engine.write(Batch({b"no leaf": value(number)}))
+            await engine.write(StorageBatch({b"no leaf": value(number)}))
     await engine.close()
     counts = "SELECT (SELECT count(*) FROM trees), (SELECT count(*) FROM tree_journal)"
     ((chunks, length),) = ask(tmp_path / "kvstore.db", counts)
@@ -143,21 +145,21 @@ async def test_the_journal_is_folded_and_no_sum_is_lost(
 
 
 async def test_a_folding_that_finds_no_room_is_done_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(leaf_sums, "FOLD_AFTER", 3)
+    monkeypatch.setattr(leaf_sums, "FLUSH_AFTER_COMMITS", 3)
     expected: dict[int, int] = {7: 3, **{chunk * 128: 3 for chunk in range(100)}}
     engine = await opened(tmp_path)
     for number in range(1, 4):
-        await engine.write(Batch(leaves=dict.fromkeys(expected, number)))
+        await engine.write(StorageBatch(leaves=dict.fromkeys(expected, number)))
     connection = engine._writer._connection
     assert connection is not None
     await engine._in_thread(lambda: connection.execute("PRAGMA max_page_count = 1").fetchall())
     for _ in range(2):
-        with pytest.raises(DiskFull):
-            await engine.write(Batch(leaves={4: 4, 7: 4}))
+        with pytest.raises(OutOfDiskSpace):
+            await engine.write(StorageBatch(leaves={4: 4, 7: 4}))
     await engine.close()
     engine = await opened(tmp_path)
     assert dict(engine.leaves) == expected
-    await engine.write(Batch(leaves={5: 5, 128: 5}))
+    await engine.write(StorageBatch(leaves={5: 5, 128: 5}))
     await engine.close()
     engine = await opened(tmp_path)
     assert dict(engine.leaves) == expected | {5: 5, 128: 5}
@@ -181,16 +183,18 @@ async def test_a_folding_that_finds_no_room_is_done_again(tmp_path: Path, monkey
 async def test_damaged_sums_are_lost_as_a_whole_and_the_folder_opens(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, statement: str
 ) -> None:
-    monkeypatch.setattr(leaf_sums, "FOLD_AFTER", 2)
-    database = await written(tmp_path, *[Batch({b"k": value(5)}, leaves={number: 5, 300: 6}) for number in range(3)])
+    monkeypatch.setattr(leaf_sums, "FLUSH_AFTER_COMMITS", 2)
+    database = await written(
+        tmp_path, *[StorageBatch({b"k": value(5)}, leaves={number: 5, 300: 6}) for number in range(3)]
+    )
     ask(database, statement)
     engine = await opened(tmp_path)
-    assert (dict(engine.leaves), engine.leaves_are_lost) == ({}, True)
+    assert (dict(engine.leaves), engine.leaves_are_corrupt) == ({}, True)
     assert await engine.load([b"k"]) == {b"k": value(5)}
-    await engine.write(Batch(leaves={300: 7, 2: 5}, leaves_are_all=True))
+    await engine.write(StorageBatch(leaves={300: 7, 2: 5}, replaces_all_leaves=True))
     await engine.close()
     engine = await opened(tmp_path)
-    assert (dict(engine.leaves), engine.leaves_are_lost) == ({300: 7, 2: 5}, False)
+    assert (dict(engine.leaves), engine.leaves_are_corrupt) == ({300: 7, 2: 5}, False)
     await engine.close()
 
 
@@ -207,7 +211,7 @@ async def test_a_folder_of_the_first_schema_is_refused_and_it_says_what_to_do(tm
     ):
         ask(database, statement)
     before = database.read_bytes()
-    with pytest.raises(FolderUnusable, match=r"schema version 1.*nothing was touched. Export .* import"):
+    with pytest.raises(DataDirectoryUnusable, match=r"schema version 1.*nothing was touched. Export .* import"):
         await opened(tmp_path)
     assert before == database.read_bytes()
 
@@ -228,10 +232,10 @@ async def test_a_folder_whose_making_was_cut_off_can_give_room_back_all_the_same
 async def test_room_that_deletions_left_goes_back_to_the_file_system_step_by_step(tmp_path: Path) -> None:
     engine = await opened(tmp_path)
     keys = [b"%d" % number for number in range(4_000)]
-    await engine.write(Batch({key: value(5, os.urandom(1_000)) for key in keys}))
-    await engine.write(Batch({b"stays %d" % number: value(5, b"." * 100) for number in range(200)}))
-    await engine.write(Batch(drop=set(keys)))
-    await engine.fold()
+    await engine.write(StorageBatch({key: value(5, os.urandom(1_000)) for key in keys}))
+    await engine.write(StorageBatch({b"stays %d" % number: value(5, b"." * 100) for number in range(200)}))
+    await engine.write(StorageBatch(drop=set(keys)))
+    await engine.flush_journal()
     sequence = engine.commit_sequence
 
     def on_disk() -> int:
@@ -250,7 +254,7 @@ async def test_room_that_deletions_left_goes_back_to_the_file_system_step_by_ste
     assert engine.commit_sequence == sequence
     page = await engine.rows(0, SPACE, None, 1_000)
     assert len(page.rows) == 200
-    await engine.write(Batch({b"more": value(5)}))
+    await engine.write(StorageBatch({b"more": value(5)}))
     await engine.close()
     assert ask(tmp_path / "kvstore.db", "PRAGMA integrity_check") == [("ok",)]
 
@@ -259,10 +263,10 @@ async def test_a_log_that_a_burst_left_long_is_cut(tmp_path: Path, monkeypatch: 
     monkeypatch.setattr(schema, "WAL_CHECKPOINT_PAGES", 100)
     engine = await opened(tmp_path)
     log = tmp_path / "kvstore.db-wal"
-    await engine.write(Batch({b"k": value(5)}))
+    await engine.write(StorageBatch({b"k": value(5)}))
     assert await engine.reclaim(1 << 20) == 0
     assert log.stat().st_size > 0, "a short one is left alone"
-    await engine.write(Batch({b"large": value(5, os.urandom(1_000_000))}))
+    await engine.write(StorageBatch({b"large": value(5, os.urandom(1_000_000))}))
     assert await engine.reclaim(1 << 20) == 0
     assert log.stat().st_size == 0
     await engine.close()

@@ -13,7 +13,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvstore.storage.engine import Batch, CantMend, Damaged, Engine, Rot, StorageError
+from kvstore.storage.engine import CorruptRow, CorruptState, RepairFailed, StorageBatch, StorageEngine, StorageError
 from kvstore.storage.keyspace import hash_of
 from kvstore.storage.record import Hint, Record, ReplicaState
 from kvstore.storage.sqlite.engine import SqliteEngine
@@ -48,7 +48,7 @@ async def opened(folder: Path) -> SqliteEngine:
     return engine
 
 
-async def written(folder: Path, *batches: Batch) -> Path:
+async def written(folder: Path, *batches: StorageBatch) -> Path:
     """A closed folder that holds the batches; its database file."""
     engine = await opened(folder)
     for batch in batches:
@@ -59,7 +59,7 @@ async def written(folder: Path, *batches: Batch) -> Path:
 
 @pytest.fixture
 async def database(tmp_path: Path) -> Path:
-    return await written(tmp_path, Batch(STATES))
+    return await written(tmp_path, StorageBatch(STATES))
 
 
 @pytest.fixture
@@ -135,15 +135,15 @@ def unlocked(path: Path) -> Iterator[sqlite3.Connection]:
         database.close()
 
 
-async def scrubbed(engine: Engine, limit: int = 50) -> list[Rot]:
+async def scrubbed(engine: StorageEngine, limit: int = 50) -> list[CorruptRow]:
     """What a whole sweep finds, after seeing that it looked at every row."""
-    rotten: list[Rot] = []
+    rotten: list[CorruptRow] = []
     last: int | None = 0
     while last is not None:
         page = await engine.scrub(last, limit)
         assert page.checked <= limit or page.last is None
         assert page.last is None or page.last > last
-        rotten += page.rotten
+        rotten += page.corrupt
         last = page.last
     return rotten
 
@@ -156,10 +156,12 @@ def complaint_about(path: Path) -> str:
         database.close()
 
 
-async def expect_mended(engine: SqliteEngine, path: Path, rotten: list[Rot], expected: Mapping[bytes, object]) -> None:
+async def expect_mended(
+    engine: SqliteEngine, path: Path, rotten: list[CorruptRow], expected: Mapping[bytes, object]
+) -> None:
     """After mend, and after a restart, everything loads as expected and nothing is left to find."""
     sequence = engine.commit_sequence
-    await engine.mend([rot.row for rot in rotten])
+    await engine.repair_rows([rot.row for rot in rotten])
     assert engine.commit_sequence == sequence + 1
     for _ in range(2):
         assert await engine.load(list(expected)) == expected
@@ -170,7 +172,7 @@ async def expect_mended(engine: SqliteEngine, path: Path, rotten: list[Rot], exp
         assert engine.commit_sequence == sequence + 1
         # It can be written and found again, by key and by place.
         assert (await engine.rows(0, 1 << 32, None, 1000)).complete
-    await engine.write(Batch({KEY: state_of(VICTIM)}))
+    await engine.write(StorageBatch({KEY: state_of(VICTIM)}))
     assert await engine.load([KEY]) == {KEY: state_of(VICTIM)}
     assert len((await engine.rows(0, 1 << 32, None, 1000)).rows) == len(
         {key for key, state in expected.items() if state != ReplicaState()} | {KEY}
@@ -188,12 +190,12 @@ async def test_sound_rows_are_looked_at_once_each_and_nothing_is_found(
 ) -> None:
     engine = engines(database.parent)
     await engine.open()
-    await engine.write(Batch(keep={(b"kept", 5): Record(5, 5, True, b"v")}, drop={key_of(17)}))
+    await engine.write(StorageBatch(displaced={(b"kept", 5): Record(5, 5, True, b"v")}, drop={key_of(17)}))
     checked = 0
     last = 0
     while True:
         page = await engine.scrub(last, limit)
-        assert page.rotten == []
+        assert page.corrupt == []
         checked += page.checked
         if page.last is None:
             break
@@ -204,8 +206,8 @@ async def test_sound_rows_are_looked_at_once_each_and_nothing_is_found(
 async def test_an_empty_folder(tmp_path: Path) -> None:
     engine = await opened(tmp_path)
     page = await engine.scrub(0, 100)
-    assert (page.checked, page.rotten, page.last) == (0, [], None)
-    await engine.mend([1, 2, 3])
+    assert (page.checked, page.corrupt, page.last) == (0, [], None)
+    await engine.repair_rows([1, 2, 3])
     assert engine.commit_sequence == 0, "there was nothing to mend"
     await engine.close()
 
@@ -238,11 +240,13 @@ async def test_a_number_of_a_row(database: Path) -> None:
 
 async def test_a_value_that_a_bit_made_a_text(tmp_path: Path) -> None:
     """Python would refuse the whole answer for its bytes, with an error that is not of the disk's kind."""
-    database = await written(tmp_path, Batch({**STATES, KEY: ReplicaState(5, Record(5, 5, False, b"\xff\xfe" * 40))}))
+    database = await written(
+        tmp_path, StorageBatch({**STATES, KEY: ReplicaState(5, Record(5, 5, False, b"\xff\xfe" * 40))})
+    )
     change(database, "UPDATE records SET value = CAST(value AS TEXT) WHERE key = ?", KEY)
     engine = await opened(tmp_path)
     loaded = await engine.load(list(STATES))
-    assert isinstance(loaded[KEY], Damaged)
+    assert isinstance(loaded[KEY], CorruptState)
     assert {**loaded, KEY: STATES[KEY]} == STATES
     rotten = await scrubbed(engine)
     assert [(rot.row, rot.key) for rot in rotten] == [(ROW, KEY)]
@@ -274,7 +278,7 @@ async def test_a_row_that_was_lost_and_written_anew_is_out_of_date(database: Pat
     flip(database, KEY, INDEX_LEAF)
     engine = await opened(database.parent)
     newer = ReplicaState(9000, Record(9000, 9000, False, b"newer"))
-    await engine.write(Batch({KEY: newer}))
+    await engine.write(StorageBatch({KEY: newer}))
     rotten = await scrubbed(engine)
     assert [(rot.row, rot.key) for rot in rotten] == [(ROW, KEY)]
     await expect_mended(engine, database, rotten, {**STATES, KEY: newer})
@@ -283,7 +287,7 @@ async def test_a_row_that_was_lost_and_written_anew_is_out_of_date(database: Pat
 async def test_rows_of_one_key_that_were_lost_one_after_the_other(database: Path) -> None:
     newer = ReplicaState(9000, Record(9000, 9000, False, b"newer"))
     flip(database, KEY, INDEX_LEAF)
-    await written(database.parent, Batch({KEY: newer}))
+    await written(database.parent, StorageBatch({KEY: newer}))
     flip(database, KEY, INDEX_LEAF, at=0)
     engine = await opened(database.parent)
     rotten = await scrubbed(engine)
@@ -306,7 +310,7 @@ PLACE_INDEXES = ("records_by_place", "records_to_purge")
 @pytest.mark.parametrize("rotten", [("records_by_place",), ("records_to_purge",), ()], ids=["one", "other", "place"])
 async def test_a_row_that_is_not_found_by_its_place(tmp_path: Path, rotten: tuple[str, ...]) -> None:
     states = {**STATES, KEY: ReplicaState(500, Record(500, 500, False, None))}
-    database = await written(tmp_path, Batch(states))
+    database = await written(tmp_path, StorageBatch(states))
     if rotten:
         change(database, "UPDATE records SET place = place + 1 WHERE key = ?", KEY)
         change(database, "UPDATE records SET place = place - 1 WHERE key = ?", KEY, unseen_by=rotten)
@@ -336,9 +340,9 @@ async def test_a_row_that_was_written_anew_meanwhile_stays(database: Path) -> No
     flip(database, b"the value of number %04d" % VICTIM, TABLE_LEAF)
     engine = await opened(database.parent)
     (rot,) = await scrubbed(engine)
-    await engine.write(Batch({KEY: state_of(VICTIM)}))
+    await engine.write(StorageBatch({KEY: state_of(VICTIM)}))
     sequence = engine.commit_sequence
-    await engine.mend([rot.row, 12, 10_000, 0, -1])
+    await engine.repair_rows([rot.row, 12, 10_000, 0, -1])
     assert engine.commit_sequence == sequence
     assert await engine.load(list(STATES)) == STATES
     await engine.close()
@@ -351,25 +355,25 @@ async def test_what_is_in_the_way_of_mending_changes_nothing_and_ends_nothing(da
     engine = await opened(database.parent)
     rotten = await scrubbed(engine)
     sequence = engine.commit_sequence
-    with pytest.raises(CantMend, match="nothing was changed"):
-        await engine.mend([ROWS[key_of(12)]])
+    with pytest.raises(RepairFailed, match="nothing was changed"):
+        await engine.repair_rows([ROWS[key_of(12)]])
     assert engine.commit_sequence == sequence
     assert await scrubbed(engine) == rotten
-    await engine.write(Batch({b"another": state_of(1)}))
+    await engine.write(StorageBatch({b"another": state_of(1)}))
     await expect_mended(engine, database, rotten, {**GONE, key_of(12): ReplicaState(), b"another": state_of(1)})
 
 
 @pytest.mark.parametrize("size", [10_000, 100_000])
 async def test_a_value_on_pages_of_its_own(tmp_path: Path, size: int) -> None:
     states = {key_of(number): state_of(number, size) for number in range(20)}
-    database = await written(tmp_path, Batch(states))
+    database = await written(tmp_path, StorageBatch(states))
     content = bytearray(database.read_bytes())
     content[content.index(b"the value of number 0007") + 9_000] ^= 1
     database.write_bytes(content)
     engine = await opened(tmp_path)
     rotten = await scrubbed(engine)
     assert [(rot.row, rot.key) for rot in rotten] == [(8, key_of(7))]
-    await engine.mend([8])
+    await engine.repair_rows([8])
     assert await engine.load(list(states)) == {**states, key_of(7): ReplicaState()}
     await engine.close()
     assert complaint_about(database) == "ok"
@@ -383,7 +387,10 @@ async def test_a_value_that_goes_on_on_anothers_pages_does_not_take_them_along(t
     # Into the gaps, so that its pages don't lie side by side: where they do, SQLite sees through a wrong number.
     gaps = set(list(fillers)[::2])
     database = await written(
-        tmp_path, Batch({**fillers, b"other": large(b"o")}), Batch(drop=gaps), Batch({b"ours": large(b"x")})
+        tmp_path,
+        StorageBatch({**fillers, b"other": large(b"o")}),
+        StorageBatch(drop=gaps),
+        StorageBatch({b"ours": large(b"x")}),
     )
 
     def edit(content: bytearray) -> None:
@@ -399,10 +406,10 @@ async def test_a_value_that_goes_on_on_anothers_pages_does_not_take_them_along(t
     engine = await opened(tmp_path)
     rotten = await scrubbed(engine)
     assert [rot.key for rot in rotten] == [b"ours"]
-    with pytest.raises(CantMend, match="nothing was changed"):
-        await engine.mend([rotten[0].row])
+    with pytest.raises(RepairFailed, match="nothing was changed"):
+        await engine.repair_rows([rotten[0].row])
     assert await engine.load([b"other"]) == {b"other": large(b"o")}
-    await engine.write(Batch({b"new": large(b"n")}))
+    await engine.write(StorageBatch({b"new": large(b"n")}))
     assert await engine.load([b"other", b"new"]) == {b"other": large(b"o"), b"new": large(b"n")}
     await engine.close()
 
@@ -411,7 +418,7 @@ async def test_a_page_of_rows_that_cant_be_read(database: Path) -> None:
     overwrite_page(database, b"the value of number %04d" % VICTIM, TABLE_LEAF)
     flip(database, b"the value of number 0299", TABLE_LEAF)
     engine = await opened(database.parent)
-    damaged = {key for key, state in (await engine.load(list(STATES))).items() if isinstance(state, Damaged)}
+    damaged = {key for key, state in (await engine.load(list(STATES))).items() if isinstance(state, CorruptState)}
     assert KEY in damaged
     rotten = await scrubbed(engine)
     assert {rot.key for rot in rotten} == damaged
@@ -421,7 +428,7 @@ async def test_a_page_of_rows_that_cant_be_read(database: Path) -> None:
     assert all(
         "can't be read" in rot.reason and "nothing mends that but a new database" in rot.reason for rot in unreadable
     )
-    await engine.mend([rot.row for rot in unreadable])
+    await engine.repair_rows([rot.row for rot in unreadable])
     assert {rot.key for rot in await scrubbed(engine)} == damaged
     await engine.close()
 
@@ -435,7 +442,7 @@ async def test_rows_that_their_page_no_longer_counts(database: Path) -> None:
 
     spoil(database, edit)
     engine = await opened(database.parent)
-    damaged = {key for key, state in (await engine.load(list(STATES))).items() if isinstance(state, Damaged)}
+    damaged = {key for key, state in (await engine.load(list(STATES))).items() if isinstance(state, CorruptState)}
     assert len(damaged) == 2
     rotten = await scrubbed(engine)
     assert {rot.key for rot in rotten} == damaged
@@ -452,7 +459,7 @@ async def test_rows_out_of_order(database: Path) -> None:
 
     spoil(database, edit)
     engine = await opened(database.parent)
-    damaged = {key for key, state in (await engine.load(list(STATES))).items() if isinstance(state, Damaged)}
+    damaged = {key for key, state in (await engine.load(list(STATES))).items() if isinstance(state, CorruptState)}
     assert damaged
     rotten = await scrubbed(engine)
     assert {rot.key for rot in rotten} >= damaged
@@ -466,9 +473,9 @@ async def test_a_page_of_the_index_that_cant_be_read(database: Path) -> None:
     rotten = await scrubbed(engine)
     assert {KEY, key_of(299)} <= {rot.key for rot in rotten}
     assert len(rotten) < KEYS
-    with pytest.raises(CantMend, match="start with a new one"):
-        await engine.mend([rot.row for rot in rotten])
-    await engine.write(Batch(facts={"still": b"alive"}))
+    with pytest.raises(RepairFailed, match="start with a new one"):
+        await engine.repair_rows([rot.row for rot in rotten])
+    await engine.write(StorageBatch(metadata={"still": b"alive"}))
     await engine.close()
 
 
@@ -491,7 +498,7 @@ async def test_roots_that_cant_be_read_end_the_sweep_with_that_finding(database:
 async def test_what_is_kept_aside_and_hints_are_looked_at_too(tmp_path: Path) -> None:
     kept = {(b"kept %d" % number, number): Record(number, number, True, b"v") for number in range(1, 40)}
     hints = {number: Hint(b"hint %d" % number, Record(5, 5, True, b"v"), (1,), False) for number in range(1, 40)}
-    database = await written(tmp_path, Batch(STATES, keep=kept, hints=hints))
+    database = await written(tmp_path, StorageBatch(STATES, displaced=kept, hints=hints))
     change(database, "UPDATE kept_aside SET expires_at_ms = 7 WHERE origin = 20")
     change(database, "UPDATE hints SET targets = x'00' WHERE number = 30")
     engine = await opened(tmp_path)
@@ -499,7 +506,7 @@ async def test_what_is_kept_aside_and_hints_are_looked_at_too(tmp_path: Path) ->
     assert [(rot.row, rot.key) for rot in rotten] == [(0, b"kept 20"), (0, b"hint 30")]
     assert "kept aside" in rotten[0].reason
     assert "hint" in rotten[1].reason
-    await engine.mend([rot.row for rot in rotten])
+    await engine.repair_rows([rot.row for rot in rotten])
     assert await scrubbed(engine) == rotten
     await engine.close()
 
@@ -508,9 +515,9 @@ async def warm(folder: Path) -> SqliteEngine:
     """An engine that has all pages in its caches, and nothing in its log."""
     engine = await opened(folder)
     fillers = {b"filler %03d" % number: state_of(number, 4000) for number in range(50)}
-    await engine.write(Batch({**STATES, **fillers}))
-    await engine.write(Batch(drop=set(fillers)))
-    await engine.fold()
+    await engine.write(StorageBatch({**STATES, **fillers}))
+    await engine.write(StorageBatch(drop=set(fillers)))
+    await engine.flush_journal()
     assert await engine.reclaim(1 << 30) > 0, "pages went back, and with that the log was emptied"
     assert (folder / "kvstore.db-wal").stat().st_size == 0
     assert (await engine.scan(b"", None, 1000, True, 1 << 30)).complete
@@ -539,7 +546,7 @@ async def test_what_changes_under_a_running_engine_that_nobody_uses(tmp_path: Pa
 async def test_what_waits_for_others_changes_under_a_running_engine(tmp_path: Path) -> None:
     kept = {(b"a record that is kept aside", 5): Record(5, 5, True, b"the value that is kept aside")}
     hints = {7: Hint(b"a hint", Record(5, 5, True, b"the value of the hint"), (1,), False)}
-    database = await written(tmp_path, Batch(keep=kept, hints=hints))
+    database = await written(tmp_path, StorageBatch(displaced=kept, hints=hints))
     engine = await opened(tmp_path)
     assert await scrubbed(engine) == []
     flip(database, b"the value that is kept aside", TABLE_LEAF)
@@ -561,7 +568,7 @@ async def test_an_error_that_is_no_damage_is_not_taken_for_damage(
         raise error
 
     assert engine._reader is not None
-    monkeypatch.setattr(engine._reader, "sweep", busy)
+    monkeypatch.setattr(engine._reader, "fetch_uncached", busy)
     with pytest.raises(StorageError, match="can be tried again"):
         await engine.scrub(0, 10)
 
@@ -573,7 +580,7 @@ async def test_any_bit_of_the_rows_or_their_indexes_is_found_or_does_not_matter(
 ) -> None:
     """After a sweep, what loads as sound is what was written, and what was not found to be damaged is all there."""
     if not _SOUND:
-        source = await written(tmp_path_factory.mktemp("sound"), Batch(STATES))
+        source = await written(tmp_path_factory.mktemp("sound"), StorageBatch(STATES))
         database = sqlite3.connect(source)
         database.execute("VACUUM")  # the journal's page has been emptied, and still has their bytes
         database.close()
@@ -589,7 +596,7 @@ async def test_any_bit_of_the_rows_or_their_indexes_is_found_or_does_not_matter(
     engine = await opened(folder)
     loaded = await engine.load(list(STATES))
     wrong = {key for key, state in loaded.items() if state != STATES[key]}
-    assert all(isinstance(loaded[key], Damaged) or loaded[key] == ReplicaState() for key in wrong), "bad bytes"
+    assert all(isinstance(loaded[key], CorruptState) or loaded[key] == ReplicaState() for key in wrong), "bad bytes"
     rotten = await scrubbed(engine)
     known = {rot.key for rot in rotten}
     assert wrong <= known or None in known

@@ -16,20 +16,20 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.storage.engine import DiskFull
+from kvstore.storage.engine import OutOfDiskSpace
 from kvstore.storage.record import Record
 from kvstore.storage.shared_file import schema
-from kvstore.storage.shared_file.errors import EntryDamaged, FileBusy, FileUnusable
+from kvstore.storage.shared_file.errors import EntryCorrupt, FileBusy, FileUnusable
 from kvstore.storage.shared_file.file import SharedFile
-from kvstore.storage.shared_file.filesystem_check import network_in
-from kvstore.storage.shared_file.rows import Cell
-from kvstore.storage.shared_file.transaction import Writing
+from kvstore.storage.shared_file.filesystem_check import network_file_system_in
+from kvstore.storage.shared_file.rows import RegisterRow
+from kvstore.storage.shared_file.transaction import WriteTransaction
 from kvstore.storage.sqlite.engine import SqliteEngine
 from tests.support.repository import ROOT
 
 NOW_MS = 1_800_000_000_000
 
-Work = Callable[[Writing], int]
+Work = Callable[[WriteTransaction], int]
 
 
 @pytest.fixture
@@ -45,7 +45,7 @@ def file(path: Path) -> Iterator[SharedFile]:
 
 
 def putting(key: bytes, value: bytes | None, now_ms: int = NOW_MS, fences: dict[str, int] | None = None) -> Work:
-    def work(file: Writing) -> int:
+    def work(file: WriteTransaction) -> int:
         version = file.next_version(now_ms)
         file.put(key, Record(version, version, False, value, "text/plain", 0, fences))
         return version
@@ -117,11 +117,11 @@ def test_a_network_file_system_is_recognised() -> None:
         "31 30 8:2 / /mnt/team\\040files/local rw - xfs /dev/sdb rw\n"
         "32 21 0:41 / /home/me/far rw - fuse.sshfs me@far: rw\n"
     )
-    assert network_in(mounts, "/mnt/team files/app.db") == "nfs4"
-    assert network_in(mounts, "/home/me/far/app.db") == "fuse.sshfs"
-    assert network_in(mounts, "/mnt/team files/local/app.db") is None
-    assert network_in(mounts, "/mnt/team files 2/app.db") is None
-    assert network_in("", "/app.db") is None
+    assert network_file_system_in(mounts, "/mnt/team files/app.db") == "nfs4"
+    assert network_file_system_in(mounts, "/home/me/far/app.db") == "fuse.sshfs"
+    assert network_file_system_in(mounts, "/mnt/team files/local/app.db") is None
+    assert network_file_system_in(mounts, "/mnt/team files 2/app.db") is None
+    assert network_file_system_in("", "/app.db") is None
 
 
 def test_a_file_that_was_removed_or_replaced_is_not_written_into_the_void(file: SharedFile, path: Path) -> None:
@@ -177,7 +177,7 @@ def test_versions_grow_though_clocks_go_back_keys_are_deleted_and_the_file_is_op
 def test_what_raises_is_undone(file: SharedFile) -> None:
     file.write(putting(b"a", b"1"))
 
-    def work(writing: Writing) -> int:
+    def work(writing: WriteTransaction) -> int:
         putting(b"a", b"2")(writing)
         raise LookupError("on second thoughts")
 
@@ -234,7 +234,7 @@ def test_a_full_disk_is_told_and_leaves_nothing(file: SharedFile) -> None:
     assert connection is not None
     pages = connection.execute("PRAGMA page_count").fetchone()[0]
     connection.execute(f"PRAGMA max_page_count = {pages + 2}")
-    with pytest.raises(DiskFull, match="nothing was written"):
+    with pytest.raises(OutOfDiskSpace, match="nothing was written"):
         file.write(putting(b"large", b"." * 100_000))
     assert value_at(file, b"a") == b"1"
     assert value_at(file, b"large") is None
@@ -279,9 +279,9 @@ def test_a_rotten_value_is_an_error_for_who_reads_it_and_may_be_written_over(fil
     file.write(putting(b"a", b"1", fences={"lock": 3}))
     file.write(putting(b"b", b"2"))
     meddle(path, "UPDATE entries SET value = x'39' WHERE key = x'61'")
-    with pytest.raises(EntryDamaged, match="b'a' does not match its value's checksum"):
+    with pytest.raises(EntryCorrupt, match="b'a' does not match its value's checksum"):
         value_at(file, b"a")
-    with pytest.raises(EntryDamaged):
+    with pytest.raises(EntryCorrupt):
         file.read(lambda reading: reading.scan(b"", None, 10, True, 1 << 20))
     assert value_at(file, b"b") == b"2"
     header = file.read(lambda reading: reading.header(b"a"))
@@ -297,25 +297,25 @@ def test_a_rotten_value_is_an_error_for_who_reads_it_and_may_be_written_over(fil
 def test_a_rotten_header_is_never_an_absence(file: SharedFile, path: Path, column: str) -> None:
     file.write(putting(b"a", b"1"))
     meddle(path, f"UPDATE entries SET {column}")
-    with pytest.raises(EntryDamaged, match="changed on disk"):
+    with pytest.raises(EntryCorrupt, match="changed on disk"):
         value_at(file, b"a")
-    with pytest.raises(EntryDamaged, match="changed on disk"):
+    with pytest.raises(EntryCorrupt, match="changed on disk"):
         file.read(lambda reading: reading.header(b"a"))
 
 
 @pytest.mark.parametrize("column", ["value = x'39'", "beside = NULL", "key = x'62'", "value = 5"])
 def test_a_rotten_register_is_never_a_free_lock(file: SharedFile, path: Path, column: str) -> None:
-    file.write(lambda writing: writing.put_register(b"a", Cell(b"1", b"2")))
-    assert file.read(lambda reading: reading.register(b"a")) == Cell(b"1", b"2")
+    file.write(lambda writing: writing.put_register(b"a", RegisterRow(b"1", b"2")))
+    assert file.read(lambda reading: reading.register(b"a")) == RegisterRow(b"1", b"2")
     meddle(path, f"UPDATE registers SET {column}")
-    with pytest.raises(EntryDamaged, match="changed on disk"):
+    with pytest.raises(EntryCorrupt, match="changed on disk"):
         file.read(lambda reading: reading.registers(b"a", b"c", 10))
 
 
 def test_without_the_highest_version_none_is_given(file: SharedFile, path: Path) -> None:
     file.write(putting(b"a", b"1"))
     meddle(path, "UPDATE file SET last_version = last_version - 1")
-    with pytest.raises(EntryDamaged, match="No version can be given"):
+    with pytest.raises(EntryCorrupt, match="No version can be given"):
         file.write(putting(b"a", b"2"))
     assert value_at(file, b"a") == b"1"
 
@@ -328,7 +328,7 @@ def test_a_page_that_sqlite_cant_read_is_told(file: SharedFile, path: Path) -> N
     content[8 * 4096 : 12 * 4096] = b"\xff" * (4 * 4096)
     path.write_bytes(content)
     damaged = SharedFile(path)
-    with pytest.raises(EntryDamaged, match=r"can't make sense|changed on disk"):
+    with pytest.raises(EntryCorrupt, match=r"can't make sense|changed on disk"):
         damaged.read(lambda reading: reading.scan(b"", None, 1_000, True, 1 << 30))
     damaged.close()
 
@@ -369,7 +369,7 @@ def test_a_fork_waits_for_the_transaction_of_another_thread(file: SharedFile, pa
     is_within = threading.Event()
     may_end = threading.Event()
 
-    def slow(writing: Writing) -> int:
+    def slow(writing: WriteTransaction) -> int:
         is_within.set()
         assert may_end.wait(30)
         return putting(b"a", b"1")(writing)

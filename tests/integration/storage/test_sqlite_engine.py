@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.storage.engine import Batch, Damaged, FolderUnusable, StorageError
+from kvstore.storage.engine import CorruptState, DataDirectoryUnusable, StorageBatch, StorageError
 from kvstore.storage.record import Record, ReplicaState
 from kvstore.storage.sqlite import schema
 from kvstore.storage.sqlite.engine import SqliteEngine
@@ -28,7 +28,7 @@ async def opened(folder: Path) -> SqliteEngine:
     return engine
 
 
-async def written(folder: Path, batch: Batch) -> Path:
+async def written(folder: Path, batch: StorageBatch) -> Path:
     """A closed folder that holds the batch; its database file."""
     engine = await opened(folder)
     await engine.write(batch)
@@ -68,13 +68,13 @@ MARKER = b"seven wise masters"
     ids=["value", "value on overflow pages", "header"],
 )
 async def test_a_flipped_bit_is_found_when_the_key_is_loaded(tmp_path: Path, state: ReplicaState, reason: str) -> None:
-    database = await written(tmp_path, Batch({b"good": value(5, b"good"), b"rotten": state}))
+    database = await written(tmp_path, StorageBatch({b"good": value(5, b"good"), b"rotten": state}))
     flip(database, MARKER)
     engine = await opened(tmp_path)
     found = await engine.load([b"good", b"rotten"])
     assert found[b"good"] == value(5, b"good")
     damaged = found[b"rotten"]
-    assert isinstance(damaged, Damaged)
+    assert isinstance(damaged, CorruptState)
     assert reason in damaged.reason
     assert "b'rotten'" in damaged.reason
     with pytest.raises(StorageError, match="b'rotten'"):
@@ -86,10 +86,10 @@ async def test_a_flipped_bit_is_found_when_the_key_is_loaded(tmp_path: Path, sta
     "column", ["promised", "ballot", "origin", "weak", "expires_at_ms", "value_checksum", "checksum"]
 )
 async def test_every_number_of_a_row_is_under_its_checksum(tmp_path: Path, column: str) -> None:
-    database = await written(tmp_path, Batch({b"k": value(5, b"v")}))
+    database = await written(tmp_path, StorageBatch({b"k": value(5, b"v")}))
     change(database, f"UPDATE records SET {column} = {column} + 1")
     engine = await opened(tmp_path)
-    assert isinstance((await engine.load([b"k"]))[b"k"], Damaged)
+    assert isinstance((await engine.load([b"k"]))[b"k"], CorruptState)
     with pytest.raises(StorageError):
         await engine.scan(b"", None, 10, False, 0)
     await engine.close()
@@ -98,18 +98,18 @@ async def test_every_number_of_a_row_is_under_its_checksum(tmp_path: Path, colum
 @pytest.mark.parametrize("column", ["promised", "content_type", "fences", "value", "checksum"])
 @pytest.mark.parametrize("changed", ["'text'", "1.5", "x'00'"])
 async def test_a_column_of_another_type_is_damage_and_no_crash(tmp_path: Path, column: str, changed: str) -> None:
-    database = await written(tmp_path, Batch({b"k": value(5, b"v")}))
+    database = await written(tmp_path, StorageBatch({b"k": value(5, b"v")}))
     change(database, f"UPDATE records SET {column} = {changed}")
     engine = await opened(tmp_path)
-    assert isinstance((await engine.load([b"k"]))[b"k"], Damaged)
+    assert isinstance((await engine.load([b"k"]))[b"k"], CorruptState)
     await engine.close()
 
 
 async def test_a_value_that_became_a_tombstone_is_damage(tmp_path: Path) -> None:
-    database = await written(tmp_path, Batch({b"k": value(5, b"")}))
+    database = await written(tmp_path, StorageBatch({b"k": value(5, b"")}))
     change(database, "UPDATE records SET value = NULL")
     engine = await opened(tmp_path)
-    assert isinstance((await engine.load([b"k"]))[b"k"], Damaged)
+    assert isinstance((await engine.load([b"k"]))[b"k"], CorruptState)
     await engine.close()
 
 
@@ -118,7 +118,7 @@ LONG_KEY = b"a key that is long enough to find"
 
 @pytest.mark.parametrize("copy", ["table", "index"])
 async def test_a_key_that_rotted_in_one_of_its_two_places(tmp_path: Path, copy: str) -> None:
-    database = await written(tmp_path, Batch({LONG_KEY: value(5, b"v"), b"other": value(5, b"w")}))
+    database = await written(tmp_path, StorageBatch({LONG_KEY: value(5, b"v"), b"other": value(5, b"w")}))
     flip(database, LONG_KEY, ["table", "index"].index(copy))
     engine = await opened(tmp_path)
     found = await engine.load([LONG_KEY, b"other"])
@@ -136,7 +136,7 @@ async def test_a_row_that_bears_another_key_is_neither_absent_nor_anothers(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, led_to: str
 ) -> None:
     """As another SQLite may answer, that reads the key from the table."""
-    await written(tmp_path, Batch({b"asked": value(5, b"v"), b"other": value(5, b"w")}))
+    await written(tmp_path, StorageBatch({b"asked": value(5, b"v"), b"other": value(5, b"w")}))
     engine = await opened(tmp_path)
     reader = engine._reader
     assert reader is not None
@@ -152,14 +152,14 @@ async def test_a_row_that_bears_another_key_is_neither_absent_nor_anothers(
     for keys in ([b"asked"], [b"asked", b"other", b"absent"]):
         found = await engine.load(keys)
         assert found.keys() == set(keys)
-        assert isinstance(found[b"asked"], Damaged)
+        assert isinstance(found[b"asked"], CorruptState)
     assert (found[b"other"], found[b"absent"]) == (value(5, b"w"), ReplicaState())
     await engine.close()
 
 
 async def test_a_bad_page_costs_the_keys_on_it_and_no_others(tmp_path: Path) -> None:
     states = {b"%04d" % number: value(5, MARKER + b"%04d" % number + b"." * 200) for number in range(500)}
-    database = await written(tmp_path, Batch(states))
+    database = await written(tmp_path, StorageBatch(states))
     content = bytearray(database.read_bytes())
     for page in range(0, len(content), 4096):
         if MARKER + b"0250" in content[page : page + 4096]:  # one is the row's; another may be free by now
@@ -167,7 +167,7 @@ async def test_a_bad_page_costs_the_keys_on_it_and_no_others(tmp_path: Path) -> 
     database.write_bytes(content)
     engine = await opened(tmp_path)
     found = await engine.load(list(states))
-    damaged = {key for key, state in found.items() if isinstance(state, Damaged)}
+    damaged = {key for key, state in found.items() if isinstance(state, CorruptState)}
     assert b"0250" in damaged
     assert len(damaged) < 50
     assert all(found[key] == states[key] for key in states.keys() - damaged)
@@ -177,18 +177,18 @@ async def test_a_bad_page_costs_the_keys_on_it_and_no_others(tmp_path: Path) -> 
 
 
 async def test_a_rotten_record_that_was_kept_aside_is_an_error(tmp_path: Path) -> None:
-    database = await written(tmp_path, Batch(keep={(b"k", 5): Record(5, 5, True, b"v")}))
+    database = await written(tmp_path, StorageBatch(displaced={(b"k", 5): Record(5, 5, True, b"v")}))
     change(database, "UPDATE kept_aside SET weak = 0")
     engine = await opened(tmp_path)
     with pytest.raises(StorageError, match="b'k'"):
-        await engine.kept_aside()
+        await engine.displaced_writes()
     await engine.close()
 
 
 @pytest.mark.parametrize(
     ("statement", "complaint"),
     [
-        (f"PRAGMA user_version = {schema.MOVED_VERSION + 1}", "newer program"),
+        (f"PRAGMA user_version = {schema.MEMBERS_CHANGED_VERSION + 1}", "newer program"),
         ("PRAGMA application_id = 7", "another program's database"),
         ("UPDATE folder SET commit_sequence = 1000", "commit sequence .* has changed on disk"),
         ("UPDATE folder SET incarnation = 'other'", "incarnation .* has changed on disk"),
@@ -201,11 +201,11 @@ async def test_a_rotten_record_that_was_kept_aside_is_an_error(tmp_path: Path) -
 async def test_a_folder_that_cant_be_trusted_is_refused_untouched(
     tmp_path: Path, statement: str, complaint: str
 ) -> None:
-    database = await written(tmp_path, Batch({b"k": value(5, b"v")}, facts={"cluster": b"c"}))
+    database = await written(tmp_path, StorageBatch({b"k": value(5, b"v")}, metadata={"cluster": b"c"}))
     change(database, statement)
     before = database.read_bytes()
     for _ in range(2):  # the refusal lets go of the folder
-        with pytest.raises(FolderUnusable, match=complaint):
+        with pytest.raises(DataDirectoryUnusable, match=complaint):
             await opened(tmp_path)
     assert before == database.read_bytes()
 
@@ -218,14 +218,14 @@ async def test_a_file_that_is_not_ours_is_refused_untouched(tmp_path: Path, fore
     else:
         path.write_bytes(b"garbage" * 1000)
     before = path.read_bytes()
-    with pytest.raises(FolderUnusable):
+    with pytest.raises(DataDirectoryUnusable):
         await opened(tmp_path)
     assert before == path.read_bytes()
 
 
 async def test_a_folder_that_cant_be_made_is_unusable(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
-    with pytest.raises(FolderUnusable, match="can't be used"):
+    with pytest.raises(DataDirectoryUnusable, match="can't be used"):
         await opened(tmp_path / "file" / "data")
 
 
@@ -234,8 +234,8 @@ async def test_the_settings_that_safety_rests_on_are_taken(tmp_path: Path) -> No
     await engine.open()
     reader = engine._reader
     assert reader is not None
-    assert len({reader._loads, reader._scans, reader._sweeps}) == 3
-    for connection, cache in ((reader._loads, -2048), (reader._scans, -1792), (reader._sweeps, -256)):
+    assert len({reader._loads, reader._scans, reader._scrubs}) == 3
+    for connection, cache in ((reader._loads, -2048), (reader._scans, -1792), (reader._scrubs, -256)):
         expected = {
             "query_only": 1, "wal_autocheckpoint": 0, "mmap_size": 0, "cell_size_check": 1,
             "trusted_schema": 0, "busy_timeout": 1000, "journal_mode": "wal", "cache_size": cache,
@@ -265,10 +265,10 @@ async def test_the_settings_that_safety_rests_on_are_taken(tmp_path: Path) -> No
 
 def test_a_setting_that_did_not_take_is_refused() -> None:
     without_log = sqlite3.connect(":memory:")
-    with pytest.raises(FolderUnusable, match=r"journal_mode = wal \(it reads memory\)"):
+    with pytest.raises(DataDirectoryUnusable, match=r"journal_mode = wal \(it reads memory\)"):
         apply_settings(without_log, schema.WRITER_SETTINGS)
-    unknown = schema.Setting("no_such_setting", 1, "it does not exist")
-    with pytest.raises(FolderUnusable, match="it does not exist"):
+    unknown = schema.PragmaSetting("no_such_setting", 1, "it does not exist")
+    with pytest.raises(DataDirectoryUnusable, match="it does not exist"):
         apply_settings(without_log, [unknown])
     without_log.close()
 
@@ -278,7 +278,7 @@ async def test_only_the_owner_can_read_the_folder_and_its_files(tmp_path: Path) 
     try:
         folder = tmp_path / "new" / "data"
         engine = await opened(folder)
-        await engine.write(Batch({b"k": value(5, b"v")}))
+        await engine.write(StorageBatch({b"k": value(5, b"v")}))
         assert mode(folder) == 0o700
         assert {path.name: mode(path) for path in folder.iterdir()} == dict.fromkeys(
             ("kvstore.db", "kvstore.db-wal", "kvstore.db-shm", "lock", "reserve"), 0o600
@@ -303,14 +303,14 @@ async def test_a_folder_with_other_things_in_it_keeps_its_permissions(tmp_path: 
 async def test_names_with_signs_that_mean_something_in_a_uri(tmp_path: Path) -> None:
     folder = tmp_path / "what? 100% #1 ö"
     engine = await opened(folder)
-    await engine.write(Batch({b"k": value(5, b"v")}))
+    await engine.write(StorageBatch({b"k": value(5, b"v")}))
     assert await engine.load([b"k"]) == {b"k": value(5, b"v")}
     await engine.close()
     assert (folder / "kvstore.db").exists()
 
 
 async def test_closing_leaves_no_log_and_no_lock(tmp_path: Path) -> None:
-    await written(tmp_path, Batch({b"k": value(5, b"v")}))
+    await written(tmp_path, StorageBatch({b"k": value(5, b"v")}))
     assert set(os.listdir(tmp_path)) == {"kvstore.db", "lock", "reserve"}
     await (await opened(tmp_path)).close()
 
@@ -329,7 +329,7 @@ async def test_the_event_loop_runs_while_a_write_waits(tmp_path: Path) -> None:
     engine = await opened(tmp_path)
     blocker = sqlite3.connect(tmp_path / "kvstore.db", isolation_level=None)
     blocker.execute("BEGIN IMMEDIATE")
-    write = asyncio.ensure_future(engine.write(Batch({b"k": value(5, b"v")})))
+    write = asyncio.ensure_future(engine.write(StorageBatch({b"k": value(5, b"v")})))
     for _ in range(1_000):
         await asyncio.sleep(0)
     assert not write.done()
@@ -343,12 +343,12 @@ async def test_the_event_loop_runs_while_a_write_waits(tmp_path: Path) -> None:
 
 async def test_a_log_that_has_grown_is_emptied(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(schema, "WAL_BYTES_MAX", 150_000)
-    monkeypatch.setattr(schema, "WAL_LOOK_PAGES", 4)
+    monkeypatch.setattr(schema, "WAL_CHECK_INTERVAL_PAGES", 4)
     engine = await opened(tmp_path)
     log = tmp_path / "kvstore.db-wal"
     sizes = []
     for number in range(1, 100):
-        await engine.write(Batch({b"%d" % number: value(number, os.urandom(10_000))}))
+        await engine.write(StorageBatch({b"%d" % number: value(number, os.urandom(10_000))}))
         sizes.append(log.stat().st_size)
     assert max(sizes) <= 200_000
     assert sizes.count(0) >= 2
@@ -357,7 +357,7 @@ async def test_a_log_that_has_grown_is_emptied(tmp_path: Path, monkeypatch: pyte
 
 async def test_listings_of_large_values_are_read_in_steps(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     engine = await opened(tmp_path)
-    await engine.write(Batch({b"%03d" % number: value(5, b"v" * 1000) for number in range(100)}))
+    await engine.write(StorageBatch({b"%03d" % number: value(5, b"v" * 1000) for number in range(100)}))
     reader = engine._reader
     assert reader is not None
     fetched: list[int] = []

@@ -14,22 +14,34 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvstore.storage.engine import Batch, CommitFailed, DiskFull, FolderDamaged, FolderUnusable
+from kvstore.storage.engine import (
+    CommitFailed,
+    DataDirectoryCorrupt,
+    DataDirectoryUnusable,
+    OutOfDiskSpace,
+    StorageBatch,
+)
 from kvstore.storage.keyspace import hash_of
 from kvstore.storage.record import Record, ReplicaState
 from kvstore.storage.sqlite import schema
-from kvstore.storage.sqlite.engine import PACE_MAX, PACE_MIN, SqliteEngine
+from kvstore.storage.sqlite.engine import JITTER_MAX, JITTER_MIN, SqliteEngine
 from kvstore.storage.sqlite.integrity import blob_checksum
 from kvstore.storage.sqlite.journals import leaf_sums, state_journal
 from kvstore.storage.sqlite.journals.journal_slots import (
-    NOTHING_UP_TO,
+    OBSOLETE_MARKER_SLOT,
+    JournalSlot,
     JournalSlots,
-    Slot,
-    content_of,
-    number_of,
-    packed_entry,
+    entry_content,
+    entry_number,
+    pack_entry,
 )
-from kvstore.storage.sqlite.journals.state_journal import ROWS_MIN, VALUE_BYTES_MAX, Plan, StateJournal, decode_entry
+from kvstore.storage.sqlite.journals.state_journal import (
+    ROWS_MIN,
+    VALUE_BYTES_MAX,
+    CommitPlan,
+    StateJournal,
+    decode_entry,
+)
 from kvstore.storage.sqlite.writer import apply_settings
 from tests.integration.storage.test_places_and_leaves import opened
 from tests.support.engine_directories import value
@@ -42,11 +54,11 @@ class Disk:
 
     def __init__(self) -> None:
         self.table: dict[bytes, ReplicaState] = {}
-        self.slots: dict[Slot, tuple[int, bytes]] = {}
+        self.slots: dict[JournalSlot, tuple[int, bytes]] = {}
         self.nothing_up_to = 0
 
-    def play(self, batch: Batch, plan: Plan) -> None:
-        self.table.update(plan.folded)
+    def play(self, batch: StorageBatch, plan: CommitPlan) -> None:
+        self.table.update(plan.flushed)
         self.table.update(plan.direct)
         for key in batch.drop:
             self.table.pop(key, None)
@@ -54,8 +66,8 @@ class Disk:
             there = [slot for slot in self.slots if slot.row == plan.slot.row]
             assert all(self.slots.pop(slot)[0] <= self.nothing_up_to for slot in there), "it was still needed"
             self.slots[plan.slot] = plan.number, plan.encoded
-        self.nothing_up_to = plan.emptied_to or self.nothing_up_to
-        if plan.is_all_emptied:
+        self.nothing_up_to = plan.obsolete_up_to or self.nothing_up_to
+        if plan.clears_journal:
             assert not self.entries, "some were still needed"
             self.slots = {}
             self.nothing_up_to = 0
@@ -100,27 +112,27 @@ def test_what_was_committed_last_is_what_is_found(story: list[tuple], step: int)
     ballot = 0
     sequences = iter(range(1, 1_000))
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(state_journal, "FOLD_STEP", step)
+        patch.setattr(state_journal, "FLUSH_STEP", step)
         patch.setattr(state_journal, "ROWS_MIN", 4)
-        patch.setattr(state_journal, "FOLD_ROWS", 6)
+        patch.setattr(state_journal, "FLUSH_ROWS", 6)
         journal = disk.reopened()
         for what, written, dropped in story:
             if what == "fold":
-                journal.fold()
+                journal.request_flush()
             elif what == "crash":
                 journal = disk.reopened()
             else:
-                batch = Batch()
+                batch = StorageBatch()
                 for key, content in written:
                     ballot += 1
                     batch.states[key] = ReplicaState(ballot, Record(ballot, ballot, False, content))
                 batch.drop = set(dropped or ()) - set(batch.states)
                 plan = journal.plan(batch, next(sequences))
                 if what == "undone":
-                    journal.undone(plan)
+                    journal.on_rolled_back(plan)
                     continue
                 disk.play(batch, plan)
-                journal.done(plan)
+                journal.on_committed(plan)
                 truth.update(batch.states)
                 for key in batch.drop:
                     truth.pop(key, None)
@@ -130,11 +142,11 @@ def test_what_was_committed_last_is_what_is_found(story: list[tuple], step: int)
                 if (state := journal.get(key)) is not None:
                     assert journal.may_promise_up_to(state.promised), "what a purge must know"
         for _ in range(2):
-            journal.fold()
-            while journal.is_folding:
-                plan = journal.plan(Batch(), next(sequences))
-                disk.play(Batch(), plan)
-                journal.done(plan)
+            journal.request_flush()
+            while journal.is_flushing:
+                plan = journal.plan(StorageBatch(), next(sequences))
+                disk.play(StorageBatch(), plan)
+                journal.on_committed(plan)
         assert disk.table == truth
         assert journal.is_empty
         assert not disk.slots
@@ -146,26 +158,26 @@ def test_rows_are_written_at_the_folders_own_pace(pace: float) -> None:
     journal = StateJournal({}, 0, JournalSlots(), pace)
     written = 0
     for sequence in range(1, 1_000):
-        batch = Batch({b"%d" % key: ReplicaState(sequence) for key in range(written, written + 100)})
+        batch = StorageBatch({b"%d" % key: ReplicaState(sequence) for key in range(written, written + 100)})
         plan = journal.plan(batch, sequence)
-        if plan.folded:
+        if plan.flushed:
             break
-        journal.done(plan)
+        journal.on_committed(plan)
         written += 100
-    assert written == pytest.approx(state_journal.FOLD_ROWS * pace, abs=100)
+    assert written == pytest.approx(state_journal.FLUSH_ROWS * pace, abs=100)
 
 
 async def test_each_folder_has_its_own(tmp_path: Path) -> None:
     paces = set()
     for number in range(8):
         engine = await opened(tmp_path / str(number))
-        paces.add(engine._pace)
+        paces.add(engine._jitter)
         await engine.close()
         again = await opened(tmp_path / str(number))
-        paces.add(again._pace)
+        paces.add(again._jitter)
         await again.close()
     assert len(paces) == 8
-    assert PACE_MIN <= min(paces) < max(paces) <= PACE_MAX
+    assert JITTER_MIN <= min(paces) < max(paces) <= JITTER_MAX
 
 
 async def in_table(folder: Path) -> int:
@@ -178,7 +190,7 @@ async def in_table(folder: Path) -> int:
 
 async def test_many_rows_are_journalled_and_written_when_somebody_looks_at_the_table(tmp_path: Path) -> None:
     engine = await opened(tmp_path)
-    await engine.write(Batch(MANY))
+    await engine.write(StorageBatch(MANY))
     assert await in_table(tmp_path) == 0
     assert await engine.load([*MANY, b"absent"]) == {**MANY, b"absent": ReplicaState()}
     page = await engine.scan(b"", None, 1_000, True, 1 << 30)
@@ -191,7 +203,7 @@ async def test_many_rows_are_journalled_and_written_when_somebody_looks_at_the_t
 async def test_rows_are_written_in_order_of_their_places(tmp_path: Path) -> None:
     """Then one page of the table takes many when they are written again, and one of the index when they are new."""
     engine = await opened(tmp_path)
-    await engine.write(Batch(MANY))
+    await engine.write(StorageBatch(MANY))
     await engine.close()
     with contextlib.closing(sqlite3.connect(tmp_path / "kvstore.db")) as connection:
         found = [key for (key,) in connection.execute("SELECT key FROM records ORDER BY rowid")]
@@ -200,7 +212,7 @@ async def test_rows_are_written_in_order_of_their_places(tmp_path: Path) -> None
 
 async def test_a_few_rows_are_written_at_once(tmp_path: Path) -> None:
     engine = await opened(tmp_path)
-    await engine.write(Batch(dict(list(MANY.items())[: ROWS_MIN - 1])))
+    await engine.write(StorageBatch(dict(list(MANY.items())[: ROWS_MIN - 1])))
     assert await in_table(tmp_path) == ROWS_MIN - 1
     await engine.close()
 
@@ -208,10 +220,10 @@ async def test_a_few_rows_are_written_at_once(tmp_path: Path) -> None:
 async def test_where_nobody_writes_any_more_the_rows_follow_by_themselves(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("kvstore.storage.sqlite.engine.FOLD_AFTER_S", 0.01)
-    monkeypatch.setattr(state_journal, "FOLD_STEP", 7)
+    monkeypatch.setattr("kvstore.storage.sqlite.engine.FLUSH_AFTER_S", 0.01)
+    monkeypatch.setattr(state_journal, "FLUSH_STEP", 7)
     engine = await opened(tmp_path)
-    await engine.write(Batch(MANY))
+    await engine.write(StorageBatch(MANY))
     async with asyncio.timeout(20):
         while await in_table(tmp_path) < len(MANY):  # noqa: ASYNC110 - nobody tells
             await asyncio.sleep(0.01)
@@ -220,25 +232,25 @@ async def test_where_nobody_writes_any_more_the_rows_follow_by_themselves(
 
 async def test_beside_a_lone_write_few_rows_are_written(tmp_path: Path) -> None:
     engine = await opened(tmp_path)
-    await engine.write(Batch(MANY))
-    engine._journal.fold()
-    await engine.write(Batch({b"alone": value(1_000)}))
-    assert await in_table(tmp_path) == state_journal.FOLD_STEP_MIN + 1
-    await engine.write(Batch())
+    await engine.write(StorageBatch(MANY))
+    engine._journal.request_flush()
+    await engine.write(StorageBatch({b"alone": value(1_000)}))
+    assert await in_table(tmp_path) == state_journal.FLUSH_STEP_MIN + 1
+    await engine.write(StorageBatch())
     assert await in_table(tmp_path) == len(MANY) + 1
     await engine.close()
 
 
 async def test_while_more_is_journalled_the_rows_wait_until_there_are_many(tmp_path: Path) -> None:
     engine = await opened(tmp_path)
-    await engine.write(Batch(MANY))
+    await engine.write(StorageBatch(MANY))
     before = engine._journal.last
-    await engine.write(Batch(MANY))
-    engine._fold_if_quiet(before)
-    assert engine._folding is None
-    engine._fold_if_quiet(engine._journal.last)
-    assert engine._folding is not None
-    await engine._folding
+    await engine.write(StorageBatch(MANY))
+    engine._flush_if_idle(before)
+    assert engine._flush_task is None
+    engine._flush_if_idle(engine._journal.last)
+    assert engine._flush_task is not None
+    await engine._flush_task
     assert await in_table(tmp_path) == len(MANY)
     await engine.close()
 
@@ -251,10 +263,10 @@ def left_behind(folder: Path, copy: Path) -> Path:
 
 async def test_after_a_kill_the_journal_says_what_the_rows_dont(tmp_path: Path) -> None:
     engine = await opened(tmp_path / "data")
-    await engine.write(Batch(MANY))
+    await engine.write(StorageBatch(MANY))
     newer = {key: value(1_000, b"newer") for key in list(MANY)[:3]}
     large = {list(MANY)[4]: value(1_000, b"x" * (VALUE_BYTES_MAX + 1))}
-    await engine.write(Batch({**newer, **large}, drop={list(MANY)[5]}))
+    await engine.write(StorageBatch({**newer, **large}, drop={list(MANY)[5]}))
     expected = {**MANY, **newer, **large, list(MANY)[5]: ReplicaState()}
     killed = await opened(left_behind(tmp_path / "data", tmp_path / "killed"))
     assert await killed.load(list(MANY)) == expected
@@ -271,25 +283,27 @@ async def test_the_sums_of_the_leaves_are_found_whichever_journal_has_them(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:
     """Starts after a kill and after a graceful end, folding of either journal, sums that are written all at once."""
-    monkeypatch.setattr(leaf_sums, "FOLD_AFTER", 3)
-    monkeypatch.setattr(state_journal, "FOLD_ROWS", 30)
-    monkeypatch.setattr(state_journal, "FOLD_STEP", 9)
+    monkeypatch.setattr(leaf_sums, "FLUSH_AFTER_COMMITS", 3)
+    monkeypatch.setattr(state_journal, "FLUSH_ROWS", 30)
+    monkeypatch.setattr(state_journal, "FLUSH_STEP", 9)
     random = Random(seed)
     sums = dict[int, int]()
     states = dict[bytes, ReplicaState]()
     folder = tmp_path / "0"
     engine = await opened(folder)
     for number in range(1, 61):
-        batch = Batch({key: value(number) for key in random.sample(list(MANY), random.choice([0, 3, ROWS_MIN, 20]))})
+        batch = StorageBatch(
+            {key: value(number) for key in random.sample(list(MANY), random.choice([0, 3, ROWS_MIN, 20]))}
+        )
         batch.leaves = {random.randrange(20): random.randrange(1, 1 << 64) for _ in range(len(batch.states))}
-        batch.leaves_are_all = random.random() < 0.05
-        if batch.leaves_are_all:
+        batch.replaces_all_leaves = random.random() < 0.05
+        if batch.replaces_all_leaves:
             batch.leaves = sums = {**sums, **batch.leaves, 7: number}
         await engine.write(batch)
         sums.update(batch.leaves)
         states.update(batch.states)
         if random.random() < 0.1:
-            await engine.fold()
+            await engine.flush_journal()
         sequence = engine.commit_sequence
         if random.random() < 0.3:
             folder, left = tmp_path / str(number), folder
@@ -305,7 +319,7 @@ async def test_the_sums_of_the_leaves_are_found_whichever_journal_has_them(
         assert await engine.load(list(MANY)) == {key: states.get(key, ReplicaState()) for key in MANY}
     await engine.close()
     engine = await opened(folder)
-    assert not engine.leaves_are_lost
+    assert not engine.leaves_are_corrupt
     assert dict(engine.leaves) == sums
     await engine.close()
 
@@ -315,10 +329,10 @@ async def test_rows_that_cant_be_written_are_a_failed_commit_though_nobody_wrote
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_asked: bool
 ) -> None:
     told: list[BaseException] = []
-    monkeypatch.setattr("kvstore.storage.sqlite.engine.FOLD_AFTER_S", 1e6 if is_asked else 0.01)
+    monkeypatch.setattr("kvstore.storage.sqlite.engine.FLUSH_AFTER_S", 1e6 if is_asked else 0.01)
     engine = SqliteEngine(tmp_path, on_failure=told.append)
     await engine.open()
-    await engine.write(Batch(MANY))
+    await engine.write(StorageBatch(MANY))
     (tmp_path / "kvstore.db-wal").unlink()  # what the writer looks at after each commit
     if is_asked:
         with pytest.raises(CommitFailed):
@@ -338,26 +352,26 @@ ROTTEN_CONTENT = "CAST(substr(entry, 1, 100) || x'55' || substr(entry, 102) AS B
 @pytest.mark.parametrize("rotten", ["zeroblob(length(entry))", "substr(entry, 1, 12)", ROTTEN_CONTENT])
 async def test_a_rotten_entry_is_never_passed_over(tmp_path: Path, rotten: str) -> None:
     engine = await opened(tmp_path / "data")
-    await engine.write(Batch(MANY))
+    await engine.write(StorageBatch(MANY))
     killed = left_behind(tmp_path / "data", tmp_path / "killed")
     await engine.close()
     with sqlite3.connect(killed / "kvstore.db") as database:
         database.execute(f"UPDATE state_journal SET entry = {rotten}")
     database.close()
-    with pytest.raises(FolderDamaged, match="journal of states"):
+    with pytest.raises(DataDirectoryCorrupt, match="journal of states"):
         await opened(killed)
 
 
 async def test_what_rots_in_an_entry_that_is_no_longer_needed_does_no_harm(tmp_path: Path) -> None:
     engine = await opened(tmp_path / "data")
-    await engine.write(Batch(MANY))
-    await engine.write(Batch(MANY))
+    await engine.write(StorageBatch(MANY))
+    await engine.write(StorageBatch(MANY))
     killed = left_behind(tmp_path / "data", tmp_path / "killed")
     await engine.close()
     with sqlite3.connect(killed / "kvstore.db") as database:
-        first, second = (number_of(entry) for (entry,) in database.execute("SELECT entry FROM state_journal"))
+        first, second = (entry_number(entry) for (entry,) in database.execute("SELECT entry FROM state_journal"))
         assert first < second
-        database.execute("INSERT INTO state_journal VALUES (?, ?)", (NOTHING_UP_TO, packed_entry(first, b"")))
+        database.execute("INSERT INTO state_journal VALUES (?, ?)", (OBSOLETE_MARKER_SLOT, pack_entry(first, b"")))
         database.execute(f"UPDATE state_journal SET entry = {ROTTEN_CONTENT} WHERE slot = 1")
     database.close()
     engine = await opened(killed)
@@ -379,10 +393,10 @@ async def test_an_entry_is_written_over_another_one_and_costs_its_own_pages_alon
 
     async def write(first: int, behind: int) -> None:
         for number in range(first, behind):
-            await engine.write(Batch({b"%04d" % key: value(number, b"%0300d" % number) for key in range(keys)}))
+            await engine.write(StorageBatch({b"%04d" % key: value(number, b"%0300d" % number) for key in range(keys)}))
 
     await write(1, 21)
-    engine._journal.fold()
+    engine._journal.request_flush()
     await write(21, 24)  # so that some are still needed when those before are not
     await engine.reclaim(1)  # empties the log
     before = in_log(tmp_path)
@@ -419,14 +433,14 @@ def temporary_files() -> list[str]:
 
 async def test_a_journal_of_version_3_is_taken_over(tmp_path: Path) -> None:
     engine = await opened(tmp_path / "data")
-    await engine.write(Batch(MANY))
+    await engine.write(StorageBatch(MANY))
     killed = left_behind(tmp_path / "data", tmp_path / "killed")
     await engine.close()
     with sqlite3.connect(killed / "kvstore.db") as database:
         number, content = next(
-            (number_of(entry), content_of(entry))
+            (entry_number(entry), entry_content(entry))
             for slot, entry in database.execute("SELECT slot, entry FROM state_journal")
-            if slot != NOTHING_UP_TO
+            if slot != OBSOLETE_MARKER_SLOT
         )
         database.execute("DROP TABLE state_journal")
         database.execute("CREATE TABLE state_journal (number INTEGER PRIMARY KEY, content BLOB, checksum INTEGER)")
@@ -441,7 +455,7 @@ async def test_a_journal_of_version_3_is_taken_over(tmp_path: Path) -> None:
 
 async def test_a_folder_from_before_the_journal_is_given_one(tmp_path: Path) -> None:
     engine = await opened(tmp_path)
-    await engine.write(Batch(MANY))
+    await engine.write(StorageBatch(MANY))
     await engine.close()
     with sqlite3.connect(tmp_path / "kvstore.db") as database:
         database.execute("DROP TABLE state_journal")
@@ -449,12 +463,12 @@ async def test_a_folder_from_before_the_journal_is_given_one(tmp_path: Path) -> 
     database.close()
     engine = await opened(tmp_path)
     assert await engine.load(list(MANY)) == MANY
-    await engine.write(Batch(MANY))
+    await engine.write(StorageBatch(MANY))
     await engine.close()
     with sqlite3.connect(tmp_path / "kvstore.db") as database:
         database.execute(f"PRAGMA user_version = {schema.OLDEST_VERSION - 1}")
     database.close()
-    with pytest.raises(FolderUnusable, match="schema version 1"):
+    with pytest.raises(DataDirectoryUnusable, match="schema version 1"):
         await SqliteEngine(tmp_path).open()
 
 
@@ -463,10 +477,10 @@ async def test_single_writes_are_journalled_only_after_many_in_a_row_without_a_l
     limit = state_journal.SMALL_COMMITS_MAX
     await engine.open()
     for number in range(limit + 2):
-        await engine.write(Batch({b"single-%d" % number: value(number + 1)}))
+        await engine.write(StorageBatch({b"single-%d" % number: value(number + 1)}))
     assert await in_table(tmp_path) == limit
     assert len((await engine.scan(b"", None, 1000, False, 0)).entries) == limit + 2
-    await engine.write(Batch({b"after the listing": value(1)}))
+    await engine.write(StorageBatch({b"after the listing": value(1)}))
     assert await in_table(tmp_path) == limit + 3
     await engine.close()
 
@@ -476,14 +490,14 @@ async def test_a_deletion_that_finds_no_room_in_the_journal_replaces_its_row(tmp
     await engine.open()
     keys = [b"large-%d" % number for number in range(state_journal.SMALL_COMMITS_MAX + 5)]
     for key in keys:
-        await engine.write(Batch({key: ReplicaState(1, Record(1, 1, False, b"x" * 20_000))}))
+        await engine.write(StorageBatch({key: ReplicaState(1, Record(1, 1, False, b"x" * 20_000))}))
     connection = engine._writer._connection
     await engine._in_thread(lambda: connection.execute("PRAGMA max_page_count = 1").fetchall())
     for key in keys:
-        deletion = Batch({key: ReplicaState(2, Record(2, 2, False, None))})
+        deletion = StorageBatch({key: ReplicaState(2, Record(2, 2, False, None))})
         try:
             await engine.write(deletion)
-        except DiskFull:
+        except OutOfDiskSpace:
             await engine.write(deletion)
     assert all(state.record.value is None for state in (await engine.load(keys)).values())
     await engine.close()

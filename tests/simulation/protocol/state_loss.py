@@ -21,8 +21,8 @@ from kvstore.cluster.protocol.repair_messages import Inventoried, Inventory, Pro
 from kvstore.cluster.protocol.steps import Pause, Propose, Replies, SendRequest
 from kvstore.cluster.recovery.plan import Copy, compare, copies_of
 from kvstore.storage.ballot import NODE_ID_BITS, NONE
-from kvstore.storage.engine import Row
-from kvstore.storage.fences import digest_of
+from kvstore.storage.engine import RowSummary
+from kvstore.storage.fences import fences_digest
 from kvstore.storage.record import Record, ReplicaState
 from tests.simulation.protocol.linearizable import Call
 from tests.simulation.protocol.world import KEY, MAJORITY, REPLICAS, Conversation, Options, Replica, Rules, World
@@ -45,7 +45,7 @@ class Recovery:
         floor = max(answer.floor for answer in floors)
         listed = yield from self._all(Inventory(0, None, 9), Inventoried)
         state = self.replica.state
-        own = {KEY: Copy(state.ballot, digest_of(state.record.fences))} if state.record is not None else {}
+        own = {KEY: Copy(state.ballot, fences_digest(state.record.fences))} if state.record is not None else {}
         found = compare([self.copies(answer.rows) for answer in listed], own, max(floor, self.replica.floor))
         record = None
         if found.covered:
@@ -61,7 +61,7 @@ class Recovery:
         self.replica.raise_floor(max(floor, self.replica.floor))
         return "recovered", None
 
-    def copies(self, rows: list[Row]) -> dict[bytes, Copy]:
+    def copies(self, rows: list[RowSummary]) -> dict[bytes, Copy]:
         return copies_of(rows, None)
 
     def restore(self, record: Record | None, promised: int) -> None:
@@ -111,7 +111,7 @@ class VotesAfterAmnesia(Recovery):
 class CopiesWithoutFences(Recovery):
     """What bears one ballot is taken for the same, whatever its fences."""
 
-    def copies(self, rows: list[Row]) -> dict[bytes, Copy]:
+    def copies(self, rows: list[RowSummary]) -> dict[bytes, Copy]:
         return {row.key: Copy(row.ballot) for row in rows}
 
 
@@ -145,15 +145,17 @@ class WitnessReplica(Replica):
 
     def handle(self, request: Request, *more: Any) -> PeerResult:
         if isinstance(request, RaisePromise):
-            self.state = ReplicaState(max(self.state.promised, request.ballot), self.state.record, self.state.floor)
+            self.state = ReplicaState(max(self.state.promised, request.ballot), self.state.record, self.state.watermark)
             self.is_touched = True
             return PromiseRaised(self.floor)
         if isinstance(request, Inventory):
             record = self.state.record
             if record is None:
                 return Inventoried([], complete=True)
-            of_fences = digest_of(record.fences)
-            row = Row(KEY, self.state.promised, record.ballot, record.version, record.value is None, 0, of_fences)
+            of_fences = fences_digest(record.fences)
+            row = RowSummary(
+                KEY, self.state.promised, record.ballot, record.version, record.value is None, 0, of_fences
+            )
             return Inventoried([row], complete=True)
         return super().handle(request, *more)
 

@@ -14,7 +14,7 @@ from kvstore.cluster.protocol.acceptor import Acceptor
 from kvstore.cluster.protocol.proposer import Proposer
 from kvstore.storage import record
 from kvstore.storage.ballot import NONE
-from kvstore.storage.request_log import RequestLog, inheriting
+from kvstore.storage.request_log import RequestLog, inherit_requests
 from tests.simulation.protocol.request_logs import Node, Options, Violation, World
 
 PRESETS = {
@@ -65,7 +65,7 @@ def ignore_finished_below(base, request, floor=NONE):
 
 
 def inherit_results(log, earlier):
-    merged = inheriting(log, earlier)
+    merged = inherit_requests(log, earlier)
     if merged is log:
         return log
     results = {entry.id: entry for entry in earlier.entries}

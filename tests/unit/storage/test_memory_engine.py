@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from kvstore.storage.engine import Batch, CommitFailed, StorageError
+from kvstore.storage.engine import CommitFailed, StorageBatch, StorageError
 from kvstore.storage.record import Record, ReplicaState
 from tests.support.memory_engine import MemoryEngine, MemoryFolder
 
@@ -23,8 +23,8 @@ async def opened(folder: MemoryFolder | None = None) -> MemoryEngine:
 
 async def test_a_crash_forgets_what_was_not_committed_and_nothing_else() -> None:
     engine = await opened()
-    await engine.write(Batch({b"a": state(1)}))
-    lost = asyncio.ensure_future(engine.write(Batch({b"a": state(2), b"b": state(2)}, facts={"f": b"1"})))
+    await engine.write(StorageBatch({b"a": state(1)}))
+    lost = asyncio.ensure_future(engine.write(StorageBatch({b"a": state(2), b"b": state(2)}, metadata={"f": b"1"})))
     await asyncio.sleep(0)
     engine.crash()
     await asyncio.wait([lost])
@@ -34,18 +34,18 @@ async def test_a_crash_forgets_what_was_not_committed_and_nothing_else() -> None
     again = await opened(engine.folder)
     await engine.close()
     assert await again.load([b"a", b"b"]) == {b"a": state(1), b"b": ReplicaState()}
-    assert (again.incarnation, again.commit_sequence, dict(again.facts)) == (engine.incarnation, 1, {})
-    await again.write(Batch({b"a": state(3)}))
+    assert (again.incarnation, again.commit_sequence, dict(again.metadata)) == (engine.incarnation, 1, {})
+    await again.write(StorageBatch({b"a": state(3)}))
 
 
 @pytest.mark.parametrize("applied", [False, True])
 async def test_a_commit_that_fails_may_be_on_disk_and_ends_the_engine(applied: bool) -> None:
     engine = await opened()
-    await engine.write(Batch({b"a": state(1)}))
+    await engine.write(StorageBatch({b"a": state(1)}))
     engine.fail_next_commit("no space left", applied=applied)
     with pytest.raises(CommitFailed, match="no space left"):
-        await engine.write(Batch({b"a": state(2)}))
-    for refused in (engine.write(Batch()), engine.load([b"a"]), engine.kept_aside()):
+        await engine.write(StorageBatch({b"a": state(2)}))
+    for refused in (engine.write(StorageBatch()), engine.load([b"a"]), engine.displaced_writes()):
         with pytest.raises(CommitFailed):
             await refused
     await engine.close()
@@ -61,7 +61,7 @@ async def test_the_delay_of_a_commit_is_the_tests_to_choose() -> None:
 
     engine = MemoryEngine(commit_delay=delay)
     await engine.open()
-    write = asyncio.ensure_future(engine.write(Batch({b"a": state(1)})))
+    write = asyncio.ensure_future(engine.write(StorageBatch({b"a": state(1)})))
     for _ in range(20):
         await asyncio.sleep(0)
     assert not write.done()

@@ -8,11 +8,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvstore.storage.engine import Damaged
+from kvstore.storage.engine import CorruptState
 from kvstore.storage.record import Record, ReplicaState
-from kvstore.storage.sqlite.integrity import fact_checksum, folder_checksum, header_checksum
+from kvstore.storage.sqlite.integrity import directory_checksum, header_checksum, metadata_checksum
 from kvstore.storage.sqlite.reader import end_of_prefix, successor
-from kvstore.storage.sqlite.rows import Row, record_row, shown, state_of
+from kvstore.storage.sqlite.rows import SqlRow, format_key, record_row, state_of
 
 
 @dataclass
@@ -41,11 +41,11 @@ def test_parts_cant_trade_bytes_and_absent_is_not_empty(one: Parts, other: Parts
 
 
 def test_facts_and_the_folder_are_covered_whole() -> None:
-    assert fact_checksum("ab", b"c") != fact_checksum("a", b"bc")
-    assert folder_checksum("a" * 32, 1) != folder_checksum("a" * 32, 2)
+    assert metadata_checksum("ab", b"c") != metadata_checksum("a", b"bc")
+    assert directory_checksum("a" * 32, 1) != directory_checksum("a" * 32, 2)
 
 
-def as_read(row: Row) -> list[object]:
+def as_read(row: SqlRow) -> list[object]:
     """The row as a query gives it: the value's size before the value."""
     *header, value = row
     return [*header, None if value is None else len(value), value]
@@ -57,7 +57,7 @@ def test_any_flipped_bit_of_a_number_is_damage(bit: int, column: int) -> None:
     number = row[column]
     assert isinstance(number, int)
     row[column] = number ^ (1 << bit)
-    assert isinstance(state_of(tuple(row)), Damaged)
+    assert isinstance(state_of(tuple(row)), CorruptState)
 
 
 @given(place=st.integers(0, 10_000), column=st.sampled_from([0, 5, 7, 11]))
@@ -68,14 +68,14 @@ def test_any_flipped_bit_of_bytes_is_damage(place: int, column: int) -> None:
     changed = bytearray(part)
     changed[place % len(part)] ^= 1 << place % 8
     row[column] = bytes(changed)
-    assert isinstance(state_of(tuple(row)), Damaged)
+    assert isinstance(state_of(tuple(row)), CorruptState)
 
 
 def test_a_header_is_verified_without_its_value() -> None:
     row = as_read(record_row(b"k", ReplicaState(9, Record(5, 4, True, b"value"))))
     assert state_of(tuple(row[:-1])) == ReplicaState(9, Record(5, 4, True, None))
     row[10] = 6
-    assert isinstance(state_of(tuple(row[:-1])), Damaged)
+    assert isinstance(state_of(tuple(row[:-1])), CorruptState)
 
 
 @given(prefix=st.binary(max_size=4) | st.sampled_from([b"\xff", b"a\xff\xff"]), key=st.binary(max_size=6))
@@ -90,5 +90,5 @@ def test_nothing_lies_between_a_key_and_its_successor(key: bytes, other: bytes) 
 
 
 def test_long_keys_are_cut_short_in_texts() -> None:
-    assert len(shown(b"k" * 1024)) < 80
-    assert shown(b"k") == "b'k'"
+    assert len(format_key(b"k" * 1024)) < 80
+    assert format_key(b"k") == "b'k'"

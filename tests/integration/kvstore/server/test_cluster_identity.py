@@ -15,7 +15,7 @@ from kvstore.cluster.recovery.startup_check import PLACE, RECOVERY
 from kvstore.cluster.replica.hash_trees import HashTrees, digest
 from kvstore.server.config.node_config import NodeConfig
 from kvstore.server.node.cluster_identity import TOPOLOGY, known_topology
-from kvstore.storage.engine import Batch, FolderUnusable
+from kvstore.storage.engine import DataDirectoryUnusable, StorageBatch
 from kvstore.storage.keyspace import hash_of
 from kvstore.storage.record import Hint, Record, ReplicaState
 from tests.support.memory_engine import MemoryEngine, MemoryFolder
@@ -48,7 +48,7 @@ async def copy(*, is_torn: bool = False, place: bytes = b"here") -> MemoryEngine
     hints = {1: Hint(b"key", RECORD, (0, 2), True), 2: Hint(b"key", RECORD, (1,), False)}
     folder = MemoryFolder()
     states = {} if is_torn else {b"key": ReplicaState(RECORD.ballot, RECORD)}
-    folder.apply(Batch(states=states, leaves={leaf: total}, facts=facts, hints=hints))
+    folder.apply(StorageBatch(states=states, leaves={leaf: total}, metadata=facts, hints=hints))
     engine = MemoryEngine(folder)
     await engine.open()
     return engine
@@ -59,8 +59,8 @@ async def test_what_was_true_of_the_originals_is_forgotten() -> None:
     engine = await copy()
     topology = await known_topology(ALL, engine, "there", 0)
     assert topology == await known_topology(ALL, engine, "there", 0), "a flag that stays does nothing more"
-    assert engine.facts[RECOVERY] == b""
-    remembered = PeerMemory(engine.facts[PEERS]).tell(0, 8)
+    assert engine.metadata[RECOVERY] == b""
+    remembered = PeerMemory(engine.metadata[PEERS]).tell(0, 8)
     assert remembered is not None
     assert (remembered.incarnation, remembered.commit_sequence) == ("folder of n1", 0)
 
@@ -69,7 +69,7 @@ async def test_a_copy_that_is_not_whole_learns_the_rest_from_the_others() -> Non
     """Files that are copied one by one while the node writes may miss what was between them."""
     engine = await copy(is_torn=True)
     await known_topology(ALL, engine, "there", 0)
-    assert b"not all is in it" in engine.facts[RECOVERY]
+    assert b"not all is in it" in engine.metadata[RECOVERY]
 
 
 async def test_hints_for_members_that_are_not_copied_go() -> None:
@@ -80,7 +80,7 @@ async def test_hints_for_members_that_are_not_copied_go() -> None:
 
 async def test_a_node_that_is_no_copy_does_not_leave_its_cluster() -> None:
     engine = await copy()
-    with pytest.raises(FolderUnusable, match="would leave them for good"):
+    with pytest.raises(DataDirectoryUnusable, match="would leave them for good"):
         await known_topology(IN_PLACE, engine, "here", 0)
     assert await known_topology(IN_PLACE, engine, "there", 0) != KNOWN, "put back from a copy"
     engine = await copy(place=b"here before")
@@ -122,5 +122,5 @@ async def test_the_stored_members_win_over_settings_that_are_written_differently
     ids=["a copy on other machines", "a cluster on other ports"],
 )
 async def test_a_data_directory_that_is_started_elsewhere_is_refused(members: str, place: str) -> None:
-    with pytest.raises(FolderUnusable, match="add --new-cluster"):
+    with pytest.raises(DataDirectoryUnusable, match="add --new-cluster"):
         await known_topology(replace(told(members), new_cluster=False), await copy(), place, 0)

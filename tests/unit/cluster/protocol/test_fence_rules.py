@@ -15,7 +15,7 @@ from kvstore.cluster.protocol.prepared import PreparedBallots
 from kvstore.cluster.protocol.proposer import Chosen, Proposer, Refuted
 from kvstore.cluster.protocol.steps import SendRequest
 from kvstore.storage.ballot import NONE
-from kvstore.storage.fences import digest_of, joined
+from kvstore.storage.fences import fences_digest, merge_fences
 from kvstore.storage.record import Record, ReplicaState
 
 ACCEPTOR = Acceptor()
@@ -41,17 +41,17 @@ def fences_of(state: ReplicaState) -> dict[str, int] | None:
 
 def test_fences_are_joined_by_maximum_and_nothing_is_copied_where_none_are_new() -> None:
     some = {"a": 5, "b": 1}
-    assert joined(some, {"a": 4, "c": 2}) == {"a": 5, "b": 1, "c": 2}
-    assert joined(some, {"a": 5}) is joined(some, None) is joined(some, {}) is some
-    assert joined(None, some) is some
-    assert joined(None, None) is None
+    assert merge_fences(some, {"a": 4, "c": 2}) == {"a": 5, "b": 1, "c": 2}
+    assert merge_fences(some, {"a": 5}) is merge_fences(some, None) is merge_fences(some, {}) is some
+    assert merge_fences(None, some) is some
+    assert merge_fences(None, None) is None
     unfenced = record(5)
-    assert unfenced.bearing(None) is unfenced
+    assert unfenced.with_fences(None) is unfenced
 
 
 def test_equal_fences_have_one_digest_whatever_their_order() -> None:
-    assert digest_of({"a": 1, "b": 2}) == digest_of({"b": 2, "a": 1}) != digest_of({"a": 1, "b": 3})
-    assert digest_of(None) == digest_of({}) == 0
+    assert fences_digest({"a": 1, "b": 2}) == fences_digest({"b": 2, "a": 1}) != fences_digest({"a": 1, "b": 3})
+    assert fences_digest(None) == fences_digest({}) == 0
 
 
 # -- the acceptor --------------------------------------------------------------------------------------------------
@@ -153,7 +153,7 @@ def test_a_deletion_and_an_expired_value_keep_their_fences() -> None:
     assert deleted is not None
     assert deleted.fences == {"lock": 7}
     assert put(6).apply(deleted, 30) is None
-    assert put(6).apply(Record(5, 5, False, b"v", "", 1, {"lock": 7}).deleted(), 30) is None
+    assert put(6).apply(Record(5, 5, False, b"v", "", 1, {"lock": 7}).as_tombstone(), 30) is None
 
 
 def test_a_merge_keeps_what_the_key_has_seen() -> None:
@@ -296,7 +296,7 @@ MARKED: dict[str, Record] = {
     "a value that has seen a lower one": record(9, lock=6, other=2),
     "a weak value": record(9, weak=True, other=2),
     "a tombstone": record(9, None, other=2),
-    "a value that was proposed again": record(3, other=2).under(9, weak=False),
+    "a value that was proposed again": record(3, other=2).with_ballot(9, weak=False),
     "one that can expire": Record(9, 9, False, b"v", "text/plain", 10**15, {"other": 2}),
 }
 
@@ -306,7 +306,7 @@ def test_a_fenced_read_proposes_what_is_there_with_the_fence(what: str) -> None:
     base = MARKED[what]
     proposer, send, ask = after_promises(under(7), base, base)
     assert isinstance(ask.request, Accept)
-    assert ask.request.record == base.under(100, base.weak).bearing({"lock": 7})
+    assert ask.request.record == base.with_ballot(100, base.weak).with_fences({"lock": 7})
     assert proposer.sent is None, "it is nobody's write"
     end = ended_by(send, [(node_id, Accepted(True)) for node_id in range(2)])
     assert isinstance(end, Refuted)
@@ -383,7 +383,7 @@ def test_fences_that_a_majority_shows_are_not_settled_by_that() -> None:
 
 def test_a_prepared_ballot_does_not_serve_over_other_fences_than_it_was_prepared_over() -> None:
     own = record(9)
-    prepared = PreparedBallots(lambda _: ReplicaState(200, own.bearing({"lock": 7})))
+    prepared = PreparedBallots(lambda _: ReplicaState(200, own.with_fences({"lock": 7})))
     prepared.put(b"k", 200, own)
     assert prepared.take(b"k") is None
 

@@ -14,17 +14,17 @@ from kvstore.cluster.repair.anti_entropy.differences import (
     runs,
 )
 from kvstore.cluster.replica.hash_trees import LEAVES
-from kvstore.storage.engine import Row
+from kvstore.storage.engine import RowSummary
 
 FLOOR = 100
 NOW_MS = 1_000
 
 
-def row(key: bytes, ballot: int, *, tombstone: bool = False, expires_at_ms: int = 0) -> Row:
-    return Row(key, ballot, ballot, ballot, tombstone, expires_at_ms)
+def row(key: bytes, ballot: int, *, tombstone: bool = False, expires_at_ms: int = 0) -> RowSummary:
+    return RowSummary(key, ballot, ballot, ballot, tombstone, expires_at_ms)
 
 
-def compared(mine: list[Row], theirs: list[Row]) -> list[Difference]:
+def compared(mine: list[RowSummary], theirs: list[RowSummary]) -> list[Difference]:
     own = digests_of(mine)
     other = digests_of(theirs)
     return differences(own, own.keys() - other.keys(), [row for number, row in other.items() if number not in own])
@@ -42,7 +42,7 @@ def test_only_what_differs_is_found_and_the_higher_ballot_is_newer() -> None:
 
 
 def test_a_promise_alone_is_no_entry() -> None:
-    promise = Row(b"key", 9, 0, 0, False, 0)
+    promise = RowSummary(b"key", 9, 0, 0, False, 0)
     assert compared([promise], []) == compared([], [promise]) == []
     assert compared([row(b"key", 1)], [promise]) == [(b"key", row(b"key", 1), None)]
 
@@ -59,7 +59,9 @@ def test_a_promise_alone_is_no_entry() -> None:
         (row(b"k", FLOOR, tombstone=True), row(b"k", FLOOR - 1), False),
     ],
 )
-def test_what_is_gone_for_good_on_one_side_is_covered(here: Row | None, there: Row | None, covered: bool) -> None:
+def test_what_is_gone_for_good_on_one_side_is_covered(
+    here: RowSummary | None, there: RowSummary | None, covered: bool
+) -> None:
     assert is_covered(Difference(b"k", here, there), FLOOR, NOW_MS) is covered
 
 

@@ -9,7 +9,7 @@ from contextlib import closing
 import pytest
 
 import kvstore
-from kvstore.storage.engine import CommitFailed, DiskFull
+from kvstore.storage.engine import CommitFailed, OutOfDiskSpace
 from kvstore.storage.shared_file import group_commit
 from kvstore.storage.shared_file.errors import FileBusy
 from kvstore.storage.shared_file.file import SharedFile
@@ -117,7 +117,7 @@ def test_a_write_that_fills_the_disk_does_not_fail_the_others(file):
     pages = file._connection.execute("PRAGMA page_count").fetchone()[0]
     file._connection.execute(f"PRAGMA max_page_count = {pages + 2}")
     futures = run_as_group(file, putting(b"a", b"1"), putting(b"large", b"." * 100_000), putting(b"b", b"2"))
-    assert [type(future.exception()) for future in futures] == [type(None), DiskFull, type(None)]
+    assert [type(future.exception()) for future in futures] == [type(None), OutOfDiskSpace, type(None)]
     assert [value_at(file, key) for key in (b"a", b"large", b"b")] == [b"1", None, b"2"]
 
 

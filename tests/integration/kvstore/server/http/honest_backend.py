@@ -201,7 +201,7 @@ class HonestBackend:
         return len(self.records[key].value or b"") if key in self.records else 0
 
     async def look_up_sizes(self, keys: Iterable[bytes], timeout_s: float, *, quorum: bool) -> dict[bytes, ScanEntry]:
-        return {key: ScanEntry.of(key, self.records[key], values=False) for key in keys if key in self.records}
+        return {key: ScanEntry.from_record(key, self.records[key], values=False) for key in keys if key in self.records}
 
     async def versions(self, key: bytes, timeout_s: float) -> Mapping[str, int | Unreachable | None]:
         record = self.records.get(key)
