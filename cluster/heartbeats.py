@@ -15,7 +15,7 @@ from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.link.transport import broadcast
 from kvstore.cluster.membership.failure_detector import HEARTBEAT_INTERVAL_S
 from kvstore.cluster.membership.health import HealthFlag
-from kvstore.cluster.monitors.clock_skew import WallWatch
+from kvstore.cluster.monitors.clock_skew import ClockSkewMonitor
 from kvstore.cluster.protocol.heartbeat_messages import Alive, Heartbeat
 from kvstore.cluster.protocol.messages import PeerResult, Respond
 from kvstore.cluster.protocol.versions import LATEST_PROTOCOL
@@ -35,7 +35,7 @@ class Heartbeats:
     """One node's."""
 
     def __init__(
-        self, parts: NodeServices, recollection: Recollection, wall_watch: WallWatch, restore: RestoreStatus
+        self, parts: NodeServices, recollection: Recollection, wall_watch: ClockSkewMonitor, restore: RestoreStatus
     ) -> None:
         self._restore = restore
         self._parts = parts
@@ -56,9 +56,9 @@ class Heartbeats:
         while True:
             before_each()
             self.beat_all()
-            self._wall_watch.look()
+            self._wall_watch.check()
             beats += 1
-            is_asking = self._parts.health.bars & HealthFlag.UNVERIFIED and beats < QUICK_BEATS
+            is_asking = self._parts.health.flags & HealthFlag.UNVERIFIED and beats < QUICK_BEATS
             await asyncio.sleep(QUICK_INTERVAL_S if is_asking else HEARTBEAT_INTERVAL_S)
 
     def beat_all(self) -> None:
@@ -97,7 +97,7 @@ class Heartbeats:
     def _answered(self, sent_s: float, boot: int, node_id: int, answer: PeerResult) -> None:
         if isinstance(answer, Alive):
             self.on_round_trip(node_id, self._clock.monotonic_s() - sent_s)
-            self._wall_watch.heard(node_id, answer.wall_ms, sent_s)
+            self._wall_watch.record_sample(node_id, answer.wall_ms, sent_s)
             # A beat that came meanwhile, on the other connection, may be newer: "fit again", or "stopping".
             if self._beaten_by_s.get(node_id, -inf) <= sent_s:
                 self._bars_heard[node_id] = answer.fitness
@@ -107,7 +107,7 @@ class Heartbeats:
 
     def _note(self, node_id: int, protocol: int) -> None:
         self._roster.note_protocol(node_id, protocol)
-        self._roster.told(node_id, self._bars_heard[node_id] | self._wall_watch.seen(node_id))
+        self._roster.note_flags(node_id, self._bars_heard[node_id] | self._wall_watch.peer_flags(node_id))
 
     def _beat(self) -> Heartbeat:
         boot, sequence = self._recollection.mark()
@@ -126,7 +126,7 @@ class Heartbeats:
 
     @property
     def _bars(self) -> HealthFlag:
-        bars = self._parts.health.bars
+        bars = self._parts.health.flags
         return bars | HealthFlag.LEAVING if self.is_leaving else bars
 
     @property

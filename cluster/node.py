@@ -30,7 +30,7 @@ from kvstore.cluster.coordination.writing.primary_handoff import PrimaryHandoff
 from kvstore.cluster.coordination.writing.unprepared import UnpreparedPuts
 from kvstore.cluster.coordination.writing.weak_writes import WeakWriter
 from kvstore.cluster.heartbeats import Heartbeats
-from kvstore.cluster.link.span_recorder import Recorder
+from kvstore.cluster.link.span_recorder import WaitRecorder
 from kvstore.cluster.link.transport import Transport, broadcast
 from kvstore.cluster.locks.service import ClusterLocks
 from kvstore.cluster.membership.failure_detector import HEARTBEAT_INTERVAL_S
@@ -39,8 +39,8 @@ from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.keys import TOKENS_KEY
 from kvstore.cluster.model.requests import FencedReadOutcome, ReadRequest
 from kvstore.cluster.model.stats import Figures
-from kvstore.cluster.monitors.clock_skew import WallWatch
-from kvstore.cluster.monitors.disk import RESERVE_BYTES, DiskWatch
+from kvstore.cluster.monitors.clock_skew import ClockSkewMonitor
+from kvstore.cluster.monitors.disk import RESERVE_BYTES, DiskMonitor
 from kvstore.cluster.protocol.heartbeat_messages import Heartbeat
 from kvstore.cluster.protocol.lock_messages import LockRequest
 from kvstore.cluster.protocol.messages import (
@@ -145,7 +145,7 @@ class ClusterNode:
         purge_after_s: float = PURGE_AFTER_S,
         move_bytes_per_s: int = BYTES_PER_S,
         switch_topology: Callable[[Topology], None] = lambda topology: None,
-        recorder: Recorder | None = None,
+        recorder: WaitRecorder | None = None,
     ) -> None:
         """The engine is open, and `commits` writes to it. place: what no copy of its folder shares; see PLACE.
 
@@ -174,13 +174,13 @@ class ClusterNode:
             tasks,
             cache_bytes_max=cache_bytes_max,
             trees=self.trees,
-            marks=self.watermarks,
-            fitness=self.health,
-            on_kept_aside=self._on_kept_aside,
+            watermarks=self.watermarks,
+            health=self.health,
+            on_displaced=self._on_kept_aside,
         )
         self.context = ProtocolContext(transport, self.ballots, clock, random, self.peer_health)
         self.context.epoch = topology().epoch
-        self.tracer = Tracer(self.context, recorder or Recorder(), topology, node_id)
+        self.tracer = Tracer(self.context, recorder or WaitRecorder(), topology, node_id)
         self.prepared = PreparedBallots(self.replica.peek, self._expired_up_to)
         self._company = ContentionTracker(node_id, clock.monotonic_s, self.replica.weak_accepts)
         self.health.on_fit = self._on_fit
@@ -206,7 +206,7 @@ class ClusterNode:
             topology=topology,
             own_id=node_id,
             partition_of=self.trees.partition_of,
-            keep_aside=self.replica.states.keep_aside,
+            keep_aside=self.replica.states.store_displaced,
             kept_aside=lambda: (len(self.displaced_writes), self.displaced_writes.size_bytes),
             bytes_max=hints_bytes_max,
         )
@@ -216,7 +216,7 @@ class ClusterNode:
             topology,
             node_id,
             hints=self.hints,
-            keep_aside=self.replica.states.keep_aside,
+            keep_aside=self.replica.states.store_displaced,
             clock_offset_max_s=clock_offset_max_s,
         )
         self.coordinator = Coordinator(
@@ -238,8 +238,8 @@ class ClusterNode:
             read=self.coordinator.read,
             page=self.page,
         )
-        self.disk_monitor = DiskWatch(engine, commits, self.health, tasks, disk_reserve_bytes)
-        self.clock_monitor = WallWatch(clock, self.ballots, self.health, topology, node_id, clock_offset_max_s)
+        self.disk_monitor = DiskMonitor(engine, commits, self.health, tasks, disk_reserve_bytes)
+        self.clock_monitor = ClockSkewMonitor(clock, self.ballots, self.health, topology, node_id, clock_offset_max_s)
         parts = NodeServices(
             self.context,
             self.replica,
@@ -317,7 +317,7 @@ class ClusterNode:
     async def start(self) -> None:
         """Begins to beat, to replay hints and to merge back what was kept aside before."""
         self._tasks.spawn(self.disk_monitor.run(), "watch the disk")
-        self._tasks.spawn(self.replica.states.cache.ever_held.fill(self._engine), "learn which keys are on disk")
+        self._tasks.spawn(self.replica.states.cache.key_filter.fill(self._engine), "learn which keys are on disk")
         self._tasks.spawn(self.displaced_writes.run(), "merge back")
         self._tasks.spawn(self.hints.run(), "replay hints")
         self.state_loss.start()
@@ -341,7 +341,7 @@ class ClusterNode:
         self._enter(topology)
         self.context.epoch = topology.epoch
         self.primary.unprepared.topology_changed()
-        move = topology.last_move
+        move = topology.last_change
         log.info("entered an epoch", epoch=topology.epoch, phase=move and move.phase.value, steps=move and move.steps)
         pairs = zip(before.replica_ids, topology.replica_ids, strict=True)
         changed = [old for old, new in pairs if old != new and self.node_id in (*old, *new)]
@@ -350,10 +350,10 @@ class ClusterNode:
         elif self.topology_register.is_forgotten and any(self.node_id not in old for old in changed):
             recollection.lose("it has recovered without partitions that it may have had")
         recollection.entered(has_other_sets=bool(changed))
-        if topology.homes != before.homes:
+        if topology.owners != before.owners:
             self._others_proposed()
             self._succession.entered(before)
-        if topology.sets != before.sets or topology.leaving != before.leaving:
+        if topology.replica_sets != before.replica_sets or topology.leaving != before.leaving:
             self.hints.retarget()
         self.topology_register.entered()
         self.watches.entered()
@@ -425,7 +425,7 @@ class ClusterNode:
         elif kind in _COMPARING:
             self.anti_entropy.handle(request, respond, token)  # type: ignore[arg-type]
         elif kind in _LOCKS:
-            why_unfit = self.health.why_no_writes(needs_room=False) if self.health.bars else None
+            why_unfit = self.health.write_rejection(needs_space=False) if self.health.flags else None
             self.locks.handle(request, age_ms, why_unfit, respond, token)  # type: ignore[arg-type]
         else:
             self._handle_rare(request, age_ms, respond, token)  # type: ignore[arg-type]
@@ -439,7 +439,7 @@ class ClusterNode:
     def _handle_one(self, request: ReplicaRequest, respond: Respond, token: int) -> None:
         """Rounds ask whom their topology names; a repair may come to who has dropped the partition since it began."""
         topology = self._topology()
-        if topology.is_changed and not topology.keeps(self.node_id, self.trees.partition_of(request.key)):
+        if topology.is_changed and not topology.holds_partition(self.node_id, self.trees.partition_of(request.key)):
             respond(token, Unhealthy("this node holds no replica of the key"))
         else:
             self.replica.handle(request, respond, token)
@@ -473,7 +473,7 @@ class ClusterNode:
             case AskStats():
                 self._tasks.spawn(self._tell_figures(respond, token), "tell the figures")
             case Recount():
-                self._tasks.spawn(self.tracer.answer(request, respond, token), "tell of a request's time")
+                self._tasks.spawn(self.tracer.handle(request, respond, token), "tell of a request's time")
             case _ if isinstance(request, SnapshotRequest):
                 self.preimages.handle(request, respond, token)
             case Report():
@@ -486,26 +486,26 @@ class ClusterNode:
     def _floor_of(self, key: bytes) -> int:
         """Return the ballot up to which some replica may have purged the tombstones of the key's partition."""
         partition = self.trees.partition_of(key)
-        floor = self.watermarks.floors.get(partition, 0)
-        seal = self.replica.gates.sealed(partition)
+        floor = self.watermarks.gc_watermarks.get(partition, 0)
+        seal = self.replica.barriers.committed_ballot(partition)
         return max(floor, seal, self.tombstone_gc.highest_before_start())
 
     async def _tell_figures(self, respond: Respond, token: int) -> None:
         respond(token, Stats(await self._figures()) if self._figures else Unhealthy("nobody measures this node"))
 
     async def _scan(self, scan: Scan, respond: Respond, token: int) -> None:
-        reason = self.health.why_no_reads() if self.health.bars else None
+        reason = self.health.read_rejection() if self.health.flags else None
         if reason is None:
             epoch = self._topology().epoch
             reply = await self.replica.scan(scan)
             if not self._topology().serves(epoch):
                 reply = Unhealthy("partitions have moved meanwhile")
-            reason = self.health.why_no_reads() if self.health.bars else None  # rows may have gone meanwhile
+            reason = self.health.read_rejection() if self.health.flags else None  # rows may have gone meanwhile
         respond(token, Unhealthy(reason) if reason is not None else reply)
 
     def rejection_reason(self, node_id: int) -> str | None:
         """Why nothing that changes anything is taken from this peer now; None when it is."""
-        return self.clock_monitor.why_refuse(node_id)
+        return self.clock_monitor.rejection_reason(node_id)
 
     # -- being a primary ---------------------------------------------------------------------------------------
 

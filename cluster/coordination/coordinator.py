@@ -131,7 +131,7 @@ class Coordinator:
         puts = [(request.key, _put_of(request, now_ms)) for request in requests]
         batch = ChangeBatch(puts, first.needed, deadline_s, on_outcomes)
         to_begin = cast(Sequence[int], places)
-        if self._fitness.bars:
+        if self._fitness.flags:
             refusals = {at: refusal for at in places if (refusal := self._why_not_here(requests[at])) is not None}
             to_begin = [at for at in places if at not in refusals]
             if refusals:
@@ -146,8 +146,8 @@ class Coordinator:
 
     def check_writable(self, needed: int, *, needs_room: bool) -> NoDiskSpace | Unavailable | None:
         """What a client is told whose write must not begin at this node, while others may take it."""
-        is_stuck = bool(self._fitness.bars & HealthFlag.STUCK)
-        why = self._fitness.why
+        is_stuck = bool(self._fitness.flags & HealthFlag.STUCK)
+        why = self._fitness.reason_for
         if (needs_room or is_stuck) and (reason := why(HealthFlag.READ_ONLY)) is not None:
             return NoDiskSpace(reason)
         if (reason := why(HealthFlag.STUCK) or why(HealthFlag.BAD_CLOCK)) is not None:
@@ -217,7 +217,7 @@ class Coordinator:
         partition = partition_of(request.key, topology.partitions)
         node_ids = topology.replica_ids[partition]
         own = self._own_id
-        votes = len if topology.move is None else topology.votes[partition]
+        votes = len if topology.change is None else topology.votes[partition]
         if request.needed > topology.n or (request.level is Level.STRONG and request.needed < topology.majority):
             request = replace(request, needed=fitted(request.level, topology.n, request.needed))
         may_be_alone = request.level is not Level.STRONG and request.needed == 1
@@ -233,12 +233,12 @@ class Coordinator:
             on_outcome(Unavailable(request.needed, votes(alive), topology.names(alive)))
             return
         if votes is not len:  # first those who count in both sets, last those who may not have the key yet
-            sets = topology.sets[partition]
+            sets = topology.replica_sets[partition]
             alive = tuple(sorted(alive, key=lambda node_id: [node_id not in one for one in sets]))
         reading = _Reading(self, topology, request, node_ids, alive, on_outcome)
         are_two_enough = request.needed == topology.majority == 2 and len(alive) > 1 and votes(alive[:2]) >= 2
         if request.level is Level.STRONG and are_two_enough and alive[0] == own:
-            state = self._replica.vouched_for(request.key)
+            state = self._replica.peek_readable(request.key)
             if state is not None and not is_doubtful(self._context, state.record):
                 self._digest_reads.add(alive[1], request.key, state.record, reading, topology.epoch)
                 return

@@ -203,7 +203,7 @@ class HintedHandoff:
         if not topology.is_changed:
             return kept.targets
         lasting = tuple(
-            node_id for node_id in kept.targets if all(node_id in one for one in topology.sets[kept.partition])
+            node_id for node_id in kept.targets if all(node_id in one for one in topology.replica_sets[kept.partition])
         )
         is_astray = MERGED in kept.targets or (kept.is_sole and lasting != kept.targets)
         return (MERGED,) if is_astray or self._own_id in topology.leaving else lasting

@@ -16,9 +16,9 @@ from typing import Any, Generic, TypeVar, cast
 
 import msgspec
 
-from kvstore.cluster.link.handshake import Identity, Rejected, encode_greeting
-from kvstore.cluster.link.span_recorder import Recorder
-from kvstore.cluster.link.tls import Tls, TlsLayer
+from kvstore.cluster.link.handshake import HandshakeRejected, NodeIdentity, encode_handshake
+from kvstore.cluster.link.span_recorder import WaitRecorder
+from kvstore.cluster.link.tls import TlsLayer, TlsProvider
 from kvstore.cluster.membership.topology import Member, Topology, decode_topology, encode_topology
 from kvstore.cluster.model.changes import Merge
 from kvstore.cluster.model.intents import CommitOrAbort, WriteIntent
@@ -54,7 +54,7 @@ FRAME_BYTES_MAX = 64 * 1024 * 1024
 a value of 16 MiB at most, or a page of a scan."""
 FRAME_BYTES_SOFT = 4 * 1024 * 1024
 """About where a batch is cut in two."""
-GREETING_BYTES_MAX = 4096
+HANDSHAKE_FRAME_BYTES_MAX = 4096
 """Before the handshake is over nobody may send more: noise and strangers cost nothing."""
 _LENGTH = Struct(">L")
 LENGTH_BYTES = _LENGTH.size
@@ -69,7 +69,7 @@ OnRequest = Callable[[Request, int, Respond, int], None]
 """(request, its age in ms since it was sent, respond, token for respond)"""
 
 
-class Requests(msgspec.Struct, frozen=True, array_like=True):
+class RequestFrame(msgspec.Struct, frozen=True, array_like=True):
     """Numbered requests, from the side that dialled."""
 
     epoch: int
@@ -81,7 +81,7 @@ class Requests(msgspec.Struct, frozen=True, array_like=True):
     """In a connection's first frame of each epoch after the first: so nobody is asked under one unknown to him."""
 
 
-class Replies(msgspec.Struct, frozen=True, array_like=True):
+class ReplyFrame(msgspec.Struct, frozen=True, array_like=True):
     """Replies by the numbers of their requests, from the side that listened."""
 
     epoch: int
@@ -96,18 +96,18 @@ class Replies(msgspec.Struct, frozen=True, array_like=True):
 
 _encoder = msgspec.msgpack.Encoder()
 encode = _encoder.encode
-decode_requests = msgspec.msgpack.Decoder(Requests).decode
-decode_replies = msgspec.msgpack.Decoder(Replies).decode
+decode_requests = msgspec.msgpack.Decoder(RequestFrame).decode
+decode_replies = msgspec.msgpack.Decoder(ReplyFrame).decode
 
 
-def size_of(message: Request | PeerReply) -> int:
+def estimate_size(message: Request | PeerReply) -> int:
     """About how many bytes the message takes."""
     extra = _EXTRA_BYTES.get(type(message))
     return MESSAGE_OVERHEAD_BYTES if extra is None else MESSAGE_OVERHEAD_BYTES + extra(message)
 
 
-def _value_bytes(bearer: Accept | Held | Promised | Settled | Merge) -> int:
-    return len(bearer.record.value or b"") if bearer.record is not None else 0
+def _value_bytes(message: Accept | Held | Promised | Settled | Merge) -> int:
+    return len(message.record.value or b"") if message.record is not None else 0
 
 
 def _change_bytes(forward: Forward) -> int:
@@ -120,61 +120,63 @@ def _change_bytes(forward: Forward) -> int:
 _EXTRA_BYTES: dict[type, Callable[[Any], int]] = {
     Accept: _value_bytes,
     DigestRead: lambda read: sum(map(len, read.keys)),
-    PrepareMany: lambda many: sum(MESSAGE_OVERHEAD_BYTES + len(prepare.key) for prepare in many.prepares),
+    PrepareMany: lambda batch: sum(MESSAGE_OVERHEAD_BYTES + len(prepare.key) for prepare in batch.prepares),
     Forward: _change_bytes,
-    ForwardMany: lambda many: sum(MESSAGE_OVERHEAD_BYTES + len(key) + len(put.value or b"") for key, put in many.puts),
+    ForwardMany: lambda batch: sum(
+        MESSAGE_OVERHEAD_BYTES + len(key) + len(put.value or b"") for key, put in batch.puts
+    ),
     Held: _value_bytes,
     Promised: _value_bytes,
-    Forwarded: lambda forwarded: size_of(forwarded.outcome) - MESSAGE_OVERHEAD_BYTES,
+    Forwarded: lambda forwarded: estimate_size(forwarded.outcome) - MESSAGE_OVERHEAD_BYTES,
     Settled: _value_bytes,
     Edited: lambda edited: len(edited.returned_value.value) if edited.returned_value else 0,
     Scanned: lambda _: SCAN_VALUE_BYTES_MAX,
     CutPage: lambda _: SCAN_VALUE_BYTES_MAX,
-    WrongEpoch: lambda refusal: len(refusal.topology),
-    UnderEpoch: lambda late: size_of(late.request),
+    WrongEpoch: lambda reply: len(reply.topology),
+    UnderEpoch: lambda wrapper: estimate_size(wrapper.request),
     Fetched: lambda fetched: len(fetched.states),
 }
 """What a message takes beyond the usual, by its type."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Home:
+class LocalNode:
     """The node at this end of all connections: who it is, what it knows, and what it is asked and told."""
 
-    identity: Callable[[], Identity]
+    identity: Callable[[], NodeIdentity]
     secret: bytes
-    tls: Tls | None = None
+    tls: TlsProvider | None = None
     http_scheme: str = "http"
     clock: Clock
     random: Random
     topology: Callable[[], Topology]
-    admit: Callable[[str, str], str | None]
+    check_peer: Callable[[str, str], str | None]
     """(name, zone) of a peer that proved the secret; gives the reason to refuse it, or None."""
     on_request: OnRequest
     """Handles what comes from peers, and what this node sends to itself."""
-    why_refuse: Callable[[str], str | None]
+    rejection_reason: Callable[[str], str | None]
     """(name) of a peer; gives the reason to answer it Unfit for all that is not harmless, or None."""
-    mark: Callable[[], tuple[int, int]]
+    commit_position: Callable[[], tuple[int, int]]
     """This node's boot and commit sequence, which its replies bear."""
     on_replies: Callable[[int, int, int], None]
     """(slot, boot, commit sequence) of a peer, before the replies of its frame are handed on."""
-    learn: Callable[[Topology], None] = lambda topology: None
+    on_topology: Callable[[Topology], None] = lambda topology: None
     """Is told of a peer's topology, which may be newer."""
-    on_knock: Callable[[str, Member | None], str | None] = lambda cluster, candidate: "nobody is admitted here"
+    on_discovery: Callable[[str, Member | None], str | None] = lambda cluster, candidate: "nobody is admitted here"
     """(id or name of the cluster that it looks for, who it is if it wants to be admitted) of a node that knocks and
     has proved the secret; gives the reason not to tell it the topology, or None."""
-    recorder: Recorder = field(default_factory=Recorder)
+    recorder: WaitRecorder = field(default_factory=WaitRecorder)
 
-    def hear_of(self, topology: bytes) -> None:
+    def receive_topology(self, topology: bytes) -> None:
         """What a peer has sent of its topology; mostly nothing."""
         if topology:
-            safely(self.learn, decode_topology(topology))
+            safely(self.on_topology, decode_topology(topology))
 
-    def hand_on(self, requests: Requests, peer: str, age_ms: int, respond: Respond) -> None:
+    def dispatch(self, requests: RequestFrame, peer: str, age_ms: int, respond: Respond) -> None:
         """Has the requests of a frame handled; who is too far behind is refused, and given the newer topology."""
-        self.hear_of(requests.topology)
-        reason = self.why_refuse(peer)
-        is_told = False
+        self.receive_topology(requests.topology)
+        reason = self.rejection_reason(peer)
+        has_sent_topology = False
         for number, request in requests.items:
             topology = self.topology()
             if requests.epoch == topology.epoch:
@@ -182,8 +184,8 @@ class Home:
             else:
                 is_served = topology.serves(requests.epoch) and may_be_behind(request)
             if not is_served:
-                respond(number, WrongEpoch(topology.epoch, b"" if is_told else encode_topology(topology)))
-                is_told = True
+                respond(number, WrongEpoch(topology.epoch, b"" if has_sent_topology else encode_topology(topology)))
+                has_sent_topology = True
             elif reason is not None and not is_harmless(request):
                 respond(number, Unhealthy(reason))
             else:
@@ -196,7 +198,7 @@ class FramedConnection(asyncio.Protocol):
     def __init__(self) -> None:
         self._buffer = bytearray()
         self.transport: asyncio.Transport | None = None
-        self.frame_bytes_max = GREETING_BYTES_MAX
+        self.frame_bytes_max = HANDSHAKE_FRAME_BYTES_MAX
         self.is_writable = True
         """False while the other side does not keep up."""
 
@@ -218,26 +220,26 @@ class FramedConnection(asyncio.Protocol):
         try:
             if self._buffer:
                 self._buffer += data
-                del self._buffer[: self._take_frames(self._buffer)]
-            elif (taken := self._take_frames(data)) < len(data):
-                self._buffer += data[taken:]
-        except (ProtocolError, msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+                del self._buffer[: self._consume_frames(self._buffer)]
+            elif (consumed := self._consume_frames(data)) < len(data):
+                self._buffer += data[consumed:]
+        except (PeerProtocolError, msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
             self.fail(str(error))
 
-    def _take_frames(self, data: bytes | bytearray) -> int:
+    def _consume_frames(self, data: bytes | bytearray) -> int:
         """How many of the bytes are done with."""
         position = 0
         while len(data) - position >= LENGTH_BYTES:
             (length,) = _LENGTH.unpack_from(data, position)
             if length > self.frame_bytes_max:
-                raise ProtocolError(
+                raise PeerProtocolError(
                     f"a frame of {length} bytes was announced; {self.frame_bytes_max} is the limit here"
                 )
-            begin = position + LENGTH_BYTES
-            if len(data) < begin + length:
+            start = position + LENGTH_BYTES
+            if len(data) < start + length:
                 break
-            position = begin + length
-            self.frame_received(data[begin:position])
+            position = start + length
+            self.frame_received(data[start:position])
             if self.transport is None or self.transport.is_closing():
                 return len(data)
         return position
@@ -253,22 +255,25 @@ class FramedConnection(asyncio.Protocol):
     def send_frame(self, payload: bytes) -> None:
         """Sends one frame, if the connection is still open."""
         if self.transport is not None and not self.transport.is_closing():
-            self.transport.write(framed(payload))
+            self.transport.write(add_length_prefix(payload))
 
     def check_certificate(self, name: str) -> None:
-        """Raises ProtocolError, and tells the other side, where there is TLS and its certificate is not that node's."""
-        if isinstance(self.transport, TlsLayer) and (reason := self.transport.why_not_node(name)):
-            self.send_frame(encode_greeting(Rejected(reason)))
+        """Check that the other side's TLS certificate, if there is TLS, belongs to the node of this name.
+
+        If it does not, send the reason to the other side, close the connection and raise PeerProtocolError.
+        """
+        if isinstance(self.transport, TlsLayer) and (reason := self.transport.check_node_certificate(name)):
+            self.send_frame(encode_handshake(HandshakeRejected(reason)))
             self.transport.close()
-            raise ProtocolError(reason)
+            raise PeerProtocolError(reason)
 
 
-def framed(payload: bytes) -> bytes:
+def add_length_prefix(payload: bytes) -> bytes:
     """As it travels."""
     return _LENGTH.pack(len(payload)) + payload
 
 
-class ProtocolError(Exception):
+class PeerProtocolError(Exception):
     """The other side broke the rules of the link."""
 
 

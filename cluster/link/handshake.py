@@ -26,21 +26,21 @@ from kvstore.cluster.protocol.versions import FIXED_PROTOCOL, MOVING_PROTOCOL
 
 PROTOCOL_VERSION = FIXED_PROTOCOL
 """What a node says of itself until members have changed; then MOVING_PROTOCOL, which older nodes refuse."""
-ANYBODY = ""
+ANY_NODE = ""
 """Is dialled by who only knocks: see knocking.py."""
 WRONG_SECRET = "it does not know the cluster secret; give all nodes the same --cluster-secret-file"
 TLS_ONLY = "it speaks only TLS with its peers; give this node a certificate and --peer-tls-ca"
 TLS_UNEXPECTED = "it speaks TLS, and this node has none for its peers; see --peer-tls-ca"
 NONCE_BYTES = 16
-HANDSHAKE_S_MAX = 5.0
+HANDSHAKE_TIMEOUT_S = 5.0
 """A connection that has not finished by then is closed."""
 HTTP_METHODS = (b"GET ", b"HEAD ", b"PUT ", b"POST ", b"DELETE ", b"PATCH ", b"OPTIONS ")
 """As the length of a frame each of them is far beyond what a stranger may send."""
-_MARKED = ("utf-8-sig", "utf-16", "utf-32")
+_BOM_ENCODINGS = ("utf-8-sig", "utf-16", "utf-32")
 """Encodings that a byte order mark shows; without one, random bytes may look like UTF-16."""
 
 
-class Identity(msgspec.Struct, frozen=True, array_like=True):
+class NodeIdentity(msgspec.Struct, frozen=True, array_like=True):
     """How a node introduces itself."""
 
     protocol: int
@@ -53,12 +53,12 @@ class Identity(msgspec.Struct, frozen=True, array_like=True):
     http: str
     """host:port where applications reach it."""
 
-    def is_of(self, other: Identity | str | None) -> bool:
+    def is_same_process(self, other: NodeIdentity | str | None) -> bool:
         """Whether that is the same process: protocol and zone change while it runs."""
-        return isinstance(other, Identity) and (other.name, other.incarnation) == (self.name, self.incarnation)
+        return isinstance(other, NodeIdentity) and (other.name, other.incarnation) == (self.name, self.incarnation)
 
     @property
-    def folder(self) -> str:
+    def data_dir_incarnation(self) -> str:
         """The incarnation of its folder."""
         return self.incarnation.partition(".")[0]
 
@@ -66,7 +66,7 @@ class Identity(msgspec.Struct, frozen=True, array_like=True):
 class Hello(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """The dialler's first word."""
 
-    identity: Identity
+    identity: NodeIdentity
     dialled: str
     """The name of the node it believes it called."""
     nonce: bytes
@@ -75,7 +75,7 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, tag=1):
 class Welcome(msgspec.Struct, frozen=True, array_like=True, tag=2):
     """The listener's answer."""
 
-    identity: Identity
+    identity: NodeIdentity
     nonce: bytes
     proof: bytes
 
@@ -89,11 +89,11 @@ class Proof(msgspec.Struct, frozen=True, array_like=True, tag=3):
     """Where it is reached: a listener that is behind, and does not know it yet, can ask there for that epoch."""
 
 
-class Ready(msgspec.Struct, frozen=True, array_like=True, tag=4):
+class HandshakeReady(msgspec.Struct, frozen=True, array_like=True, tag=4):
     """Requests may come."""
 
 
-class Rejected(msgspec.Struct, frozen=True, array_like=True, tag=5):
+class HandshakeRejected(msgspec.Struct, frozen=True, array_like=True, tag=5):
     """No, and why."""
 
     reason: str
@@ -101,19 +101,19 @@ class Rejected(msgspec.Struct, frozen=True, array_like=True, tag=5):
     """For one that has proved the secret."""
 
 
-Greeting = Hello | Welcome | Proof | Ready | Rejected
-encode_greeting = msgspec.msgpack.Encoder().encode
-decode_greeting = msgspec.msgpack.Decoder(Hello | Welcome | Proof | Ready | Rejected).decode
+HandshakeMessage = Hello | Welcome | Proof | HandshakeReady | HandshakeRejected
+encode_handshake = msgspec.msgpack.Encoder().encode
+decode_handshake = msgspec.msgpack.Decoder(Hello | Welcome | Proof | HandshakeReady | HandshakeRejected).decode
 
 
-def prove(secret: bytes, role: str, hello: Hello, listener: Identity, listener_nonce: bytes) -> bytes:
+def compute_proof(secret: bytes, role: str, hello: Hello, listener: NodeIdentity, listener_nonce: bytes) -> bytes:
     """The proof of the secret in one role ("dialler" or "listener"), over all that was said."""
-    said = msgspec.msgpack.encode([role, hello, listener, listener_nonce])
-    is_older = "." not in hello.identity.incarnation or "." not in listener.incarnation
-    return hmac.new(secret if is_older else _plain_secret(secret), said, sha256).digest()
+    transcript = msgspec.msgpack.encode([role, hello, listener, listener_nonce])
+    is_older_release = "." not in hello.identity.incarnation or "." not in listener.incarnation
+    return hmac.new(secret if is_older_release else _normalize_secret(secret), transcript, sha256).digest()
 
 
-def _plain_secret(secret: bytes) -> bytes:
+def _normalize_secret(secret: bytes) -> bytes:
     """The same for each way to save one text: as UTF-8, with a byte order mark, as UTF-16. Other bytes as they are.
 
     Older nodes take every file's bytes as they are, and must be met while a cluster is upgraded.
@@ -125,50 +125,52 @@ def _plain_secret(secret: bytes) -> bytes:
         text = codecs.getincrementaldecoder(encoding)().decode(secret)
     except UnicodeDecodeError:
         return secret
-    return text.strip().encode() if encoding in _MARKED or text.isascii() else secret
+    return text.strip().encode() if encoding in _BOM_ENCODINGS or text.isascii() else secret
 
 
-def is_proof(proof: bytes, secret: bytes, role: str, hello: Hello, listener: Identity, listener_nonce: bytes) -> bool:
+def is_valid_proof(
+    proof: bytes, secret: bytes, role: str, hello: Hello, listener: NodeIdentity, listener_nonce: bytes
+) -> bool:
     """Whether this is that proof, in constant time."""
-    return hmac.compare_digest(proof, prove(secret, role, hello, listener, listener_nonce))
+    return hmac.compare_digest(proof, compute_proof(secret, role, hello, listener, listener_nonce))
 
 
-def why_turned_away(name: str, address: str, caller: Identity, found: Identity | str) -> str | None:
+def check_caller_identity(name: str, address: str, caller: NodeIdentity, found: NodeIdentity | str) -> str | None:
     """Why the caller, who has proved the secret, is not the member of that name; None when he is.
 
     found: who answers at the address at which the members know that one, or why nobody does.
     """
-    if caller.is_of(found):
+    if caller.is_same_process(found):
         return None
-    there = f"nobody answers there ({found})" if isinstance(found, str) else "another process answers there"
+    finding = f"nobody answers there ({found})" if isinstance(found, str) else "another process answers there"
     return (
-        f"{name} is the node at {address}, and {there}: this one works on a copy of its folder, or has moved. It takes "
-        "part in nothing here. To make a cluster of its own of copies, start each of them with "
+        f"{name} is the node at {address}, and {finding}: this one works on a copy of its folder, or has moved. "
+        "It takes part in nothing here. To make a cluster of its own of copies, start each of them with "
         "--new-cluster; for a node that has moved there is `kvstore cluster address`"
     )
 
 
-def mismatch(mine: Identity, theirs: Identity) -> str | None:
+def check_compatible(own: NodeIdentity, other: NodeIdentity) -> str | None:
     """Why two nodes can't talk, in words for a log; None when they can."""
-    if theirs.protocol not in (FIXED_PROTOCOL, MOVING_PROTOCOL):
-        return f"it speaks protocol {theirs.protocol}, this node {mine.protocol}; run the same version on both"
-    if theirs.cluster_id != mine.cluster_id:
+    if other.protocol not in (FIXED_PROTOCOL, MOVING_PROTOCOL):
+        return f"it speaks protocol {other.protocol}, this node {own.protocol}; run the same version on both"
+    if other.cluster_id != own.cluster_id:
         return (
             "it belongs to another cluster; compare --cluster-name, --members, --replicas, --partitions and "
             "--new-cluster of both, or the data folder is from another cluster; a node that comes later needs --join"
         )
-    if theirs.name == mine.name:
-        return f"it has this node's own name {mine.name!r}; two processes run as one member"
+    if other.name == own.name:
+        return f"it has this node's own name {own.name!r}; two processes run as one member"
     return None
 
 
-def misdirected(node: Identity, scheme: str) -> bytes:
+def peer_port_response(node: NodeIdentity, scheme: str) -> bytes:
     """What an application is told that takes this port for the one of HTTP."""
     detail = f"This port of {node.name} is for its peers, the other nodes; applications ask {scheme}://{node.http}."
-    return ask_elsewhere("A port for peers", detail)
+    return misdirected_response("A port for peers", detail)
 
 
-def ask_elsewhere(title: str, detail: str) -> bytes:
+def misdirected_response(title: str, detail: str) -> bytes:
     """A whole answer of HTTP to a request that nobody has read: 421 (RFC 9110, 15.5.20)."""
     fields = {
         "type": "urn:kvstore:misdirected",
@@ -179,5 +181,5 @@ def ask_elsewhere(title: str, detail: str) -> bytes:
         "outcome": "not-applied",
     }
     body = msgspec.json.encode(fields) + b"\n"
-    head = "HTTP/1.1 421 Misdirected Request\r\nContent-Type: application/problem+json\r\nConnection: close"
-    return f"{head}\r\nContent-Length: {len(body)}\r\n\r\n".encode() + body
+    headers = "HTTP/1.1 421 Misdirected Request\r\nContent-Type: application/problem+json\r\nConnection: close"
+    return f"{headers}\r\nContent-Length: {len(body)}\r\n\r\n".encode() + body

@@ -26,7 +26,7 @@ Addresses = tuple[str, ...]
 """IP addresses, in the order in which they should be tried."""
 
 
-class _Name:
+class _HostResolver:
     """The last result for one host name, and its most recent lookup."""
 
     def __init__(self, host: str) -> None:
@@ -66,7 +66,7 @@ class _Name:
             lookup.set_result(self._last)
 
 
-_names: dict[str, _Name] = {}
+_resolvers: dict[str, _HostResolver] = {}
 """Names come only from the settings, the topology and peers that proved the cluster secret, so there are few."""
 
 
@@ -77,9 +77,9 @@ async def resolve(host: str) -> Addresses:
     """
     if is_ip_address(host):
         return (host,)
-    if host not in _names:
-        _names[host] = _Name(host)
-    return await _names[host].resolve()
+    if host not in _resolvers:
+        _resolvers[host] = _HostResolver(host)
+    return await _resolvers[host].resolve()
 
 
 def is_ip_address(host: str) -> bool:

@@ -14,10 +14,10 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any, Protocol, cast
 
-from kvstore.cluster.link.tls_failures import BROKEN_OFF, HTTP_ANSWERS, NO_TLS, Failure, failure_of
+from kvstore.cluster.link.tls_failures import HANDSHAKE_ABORTED, HTTP_PORT, NO_TLS, TlsFailure, classify_error
 from kvstore.cluster.runtime.tasks import settle
 
-FIRST_BYTES = (b"\x16", b"\x15")
+TLS_FIRST_BYTES = (b"\x16", b"\x15")
 """Of a handshake, or of the alert that refuses one. Neither a greeting nor HTTP begins so."""
 RECORD_BYTES = 16_384
 """The most that a record holds. OpenSSL is given no more at once, for its buffers never shrink."""
@@ -25,7 +25,7 @@ LINGER_S = 2.0
 """How long what a refused one still sends is dropped: a socket closed on it would be reset, and the reason lost."""
 
 
-class Tls(Protocol):
+class TlsProvider(Protocol):
     """What one port shows, and whom it trusts, just now."""
 
     allows_plaintext: bool
@@ -39,21 +39,21 @@ class Tls(Protocol):
     def closed(self, layer: TlsLayer) -> None:
         """It has ended, however far it had come."""
 
-    def failed(self, layer: TlsLayer, failure: Failure) -> None:
+    def failed(self, layer: TlsLayer, failure: TlsFailure) -> None:
         """One side has refused the other."""
 
-    def why_not_node(self, layer: TlsLayer, name: str) -> str | None:
+    def check_node_certificate(self, layer: TlsLayer, name: str) -> str | None:
         """Why the certificate of its other end is not that of the node of this name."""
 
     def is_outdated(self, layer: TlsLayer) -> bool:
         """Whether a connection that was dialled rests on certificates that were replaced, or count no longer."""
 
 
-class TlsFailed(ConnectionError):
+class TlsConnectionError(ConnectionError):
     """Says why, and what to do."""
 
 
-async def connect(protocol: asyncio.Protocol, addresses: Sequence[str], port: int, tls: Tls | None) -> None:
+async def connect(protocol: asyncio.Protocol, addresses: Sequence[str], port: int, tls: TlsProvider | None) -> None:
     """Connect to the first of these IP addresses that accepts. Raises OSError.
 
     The connection is in plaintext without `tls`, or if `tls` allows plaintext and the other side has no TLS.
@@ -61,27 +61,27 @@ async def connect(protocol: asyncio.Protocol, addresses: Sequence[str], port: in
     for address in addresses[:-1]:
         try:
             return await _connect_to(protocol, address, port, tls)
-        except TlsFailed:
+        except TlsConnectionError:
             raise
         except OSError:
             continue
     return await _connect_to(protocol, addresses[-1], port, tls)
 
 
-async def _connect_to(protocol: asyncio.Protocol, host: str, port: int, tls: Tls | None) -> None:
+async def _connect_to(protocol: asyncio.Protocol, host: str, port: int, tls: TlsProvider | None) -> None:
     loop = asyncio.get_running_loop()
     if tls is not None:
-        layer = _Dialled(tls, protocol)
+        layer = _TlsClientLayer(tls, protocol)
         try:
             await loop.create_connection(lambda: layer, host, port)
             failure = await layer.outcome
         except asyncio.CancelledError:
-            layer.give_up()
+            layer.cancel()
             raise
         if failure is None:
             return
         if failure is not NO_TLS or not tls.allows_plaintext:
-            raise TlsFailed(failure.words)
+            raise TlsConnectionError(failure.message)
     await loop.create_connection(lambda: protocol, host, port)
 
 
@@ -92,18 +92,18 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
     host: str
     """Of the other end."""
 
-    def __init__(self, tls: Tls, above: asyncio.Protocol) -> None:
+    def __init__(self, tls: TlsProvider, upper: asyncio.Protocol) -> None:
         super().__init__()
         self._tls = tls
-        self._above = above
+        self._upper = upper
         self._incoming = ssl.MemoryBIO()
         self._outgoing = ssl.MemoryBIO()
         self._session: ssl.SSLObject | None = None
-        self._has_heard = self._is_open = self._is_plain = self._has_said_end = False
-        self._pieces: list[bytes] = []
-        self._failure: Failure | None = None
+        self._has_received = self._is_open = self._is_plain = self._has_peer_closed = False
+        self._plaintext: list[bytes] = []
+        self._failure: TlsFailure | None = None
 
-    def _begin(self, data: bytes) -> None:
+    def _on_first_bytes(self, data: bytes) -> None:
         """The first bytes have come, which show whether the other side speaks TLS."""
         raise NotImplementedError
 
@@ -116,45 +116,45 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         """Hands on, in one piece, what the records hold that are whole by now."""
-        if not self._has_heard:
-            self._has_heard = True
-            self._begin(data)
+        if not self._has_received:
+            self._has_received = True
+            self._on_first_bytes(data)
         if self._is_plain:
-            self._above.data_received(data)
+            self._upper.data_received(data)
         else:
             self._decrypt(data)
-            self._hand_on()
+            self._deliver()
 
     def _decrypt(self, data: bytes) -> None:
         session = self._session
         incoming = self._incoming
-        for begin in range(0, len(data), RECORD_BYTES):
-            if session is None or self._failure is not None or self._has_said_end:
+        for start in range(0, len(data), RECORD_BYTES):
+            if session is None or self._failure is not None or self._has_peer_closed:
                 return
-            incoming.write(data[begin : begin + RECORD_BYTES])
+            incoming.write(data[start : start + RECORD_BYTES])
             try:
                 if not self._is_open:
                     session.do_handshake()
                     self._opened(session)
                 while incoming.pending and self._is_open:
-                    if not (piece := session.read(RECORD_BYTES)):
-                        self._has_said_end = True
+                    if not (chunk := session.read(RECORD_BYTES)):
+                        self._has_peer_closed = True
                         return
-                    self._pieces.append(piece)
+                    self._plaintext.append(chunk)
             except ssl.SSLWantReadError:
                 continue
             except ssl.SSLError as error:
-                self.refuse(failure_of(error))
+                self.refuse(classify_error(error))
                 return
         if self._outgoing.pending:
             self._flush()
 
-    def _hand_on(self) -> None:
-        data = b"".join(self._pieces)
-        self._pieces.clear()
+    def _deliver(self) -> None:
+        data = b"".join(self._plaintext)
+        self._plaintext.clear()
         if data and self._is_open and not self._socket.is_closing():
-            self._above.data_received(data)
-        if self._has_said_end:
+            self._upper.data_received(data)
+        if self._has_peer_closed:
             self.close()
 
     def _opened(self, session: ssl.SSLObject) -> None:
@@ -163,24 +163,24 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
 
     def pause_writing(self) -> None:
         """The socket's buffer is full."""
-        self._above.pause_writing()
+        self._upper.pause_writing()
 
     def resume_writing(self) -> None:
         """There is room again."""
-        self._above.resume_writing()
+        self._upper.resume_writing()
 
     def connection_lost(self, exc: Exception | None) -> None:
         """The socket is closed."""
         if self._session is not None and not self._is_open and self._failure is None:
-            self._failed(BROKEN_OFF)
+            self._failed(HANDSHAKE_ABORTED)
         self._tls.closed(self)
         # Neither is left to the collector of cycles, which comes rarely and does not see OpenSSL's memory.
-        above = self._above
-        self._above = asyncio.Protocol()
+        upper = self._upper
+        self._upper = asyncio.Protocol()
         self._session = None
-        above.connection_lost(exc if self._failure is None else TlsFailed(self._failure.words))
+        upper.connection_lost(exc if self._failure is None else TlsConnectionError(self._failure.message))
 
-    def refuse(self, failure: Failure) -> None:
+    def refuse(self, failure: TlsFailure) -> None:
         """Ends the connection so that the other side gets to read why."""
         if not self.is_closing():
             self._failed(failure)
@@ -189,7 +189,7 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
                 self._socket.write_eof()
             asyncio.get_running_loop().call_later(LINGER_S, self._socket.abort)
 
-    def _failed(self, failure: Failure) -> None:
+    def _failed(self, failure: TlsFailure) -> None:
         self._failure = failure
         self._is_open = False
         self._tls.failed(self, failure)
@@ -211,10 +211,10 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
             session.write(data)
             self._socket.write(self._outgoing.read())
         else:
-            whole = memoryview(data)
+            view = memoryview(data)
             records = []
-            for begin in range(0, len(whole), RECORD_BYTES):
-                session.write(whole[begin : begin + RECORD_BYTES])
+            for start in range(0, len(view), RECORD_BYTES):
+                session.write(view[start : start + RECORD_BYTES])
                 records.append(self._outgoing.read())
             self._socket.write(b"".join(records))
 
@@ -234,9 +234,9 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
         """Whether nothing is sent any more."""
         return self._failure is not None or self._socket.is_closing()
 
-    def why_not_node(self, name: str) -> str | None:
+    def check_node_certificate(self, name: str) -> str | None:
         """See Tls. Who may speak in the clear has no certificate to be judged by."""
-        return None if self._is_plain else self._tls.why_not_node(self, name)
+        return None if self._is_plain else self._tls.check_node_certificate(self, name)
 
     @property
     def is_outdated(self) -> bool:
@@ -272,36 +272,36 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
         self._socket.set_write_buffer_limits(high, low)
 
 
-class Accepted(TlsLayer):
+class TlsServerLayer(TlsLayer):
     """The end that listens."""
 
-    def __init__(self, tls: Tls, above: asyncio.Protocol, refusal: Callable[[bytes], bytes]) -> None:
+    def __init__(self, tls: TlsProvider, upper: asyncio.Protocol, plaintext_response: Callable[[bytes], bytes]) -> None:
         """refusal: what one is answered who sends these bytes in the clear, and may not."""
-        super().__init__(tls, above)
-        self._refusal = refusal
+        super().__init__(tls, upper)
+        self._plaintext_response = plaintext_response
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """The socket is open."""
         super().connection_made(transport)
-        self._above.connection_made(self)
+        self._upper.connection_made(self)
 
-    def _begin(self, data: bytes) -> None:
-        if data.startswith(FIRST_BYTES):
+    def _on_first_bytes(self, data: bytes) -> None:
+        if data.startswith(TLS_FIRST_BYTES):
             self._session = self._tls.context(listens=True).wrap_bio(self._incoming, self._outgoing, server_side=True)
         elif self._tls.allows_plaintext:
             self._is_plain = True
         else:
-            self._socket.write(self._refusal(data))
+            self._socket.write(self._plaintext_response(data))
             self.refuse(NO_TLS)
 
 
-class _Dialled(TlsLayer):
+class _TlsClientLayer(TlsLayer):
     """The end that calls. Its protocol hears nothing of a handshake that fails, and can be given another connection."""
 
-    def __init__(self, tls: Tls, protocol: asyncio.Protocol) -> None:
+    def __init__(self, tls: TlsProvider, protocol: asyncio.Protocol) -> None:
         super().__init__(tls, asyncio.Protocol())
         self._protocol = protocol
-        self.outcome: asyncio.Future[Failure | None] = asyncio.get_running_loop().create_future()
+        self.outcome: asyncio.Future[TlsFailure | None] = asyncio.get_running_loop().create_future()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
@@ -310,26 +310,26 @@ class _Dialled(TlsLayer):
             self._session.do_handshake()
         self._flush()
 
-    def give_up(self) -> None:
+    def cancel(self) -> None:
         if self._session is not None:
             self._session = None
             self.abort()
 
-    def _begin(self, data: bytes) -> None:
-        if data.startswith(FIRST_BYTES):
+    def _on_first_bytes(self, data: bytes) -> None:
+        if data.startswith(TLS_FIRST_BYTES):
             return
         if self._tls.allows_plaintext:
             settle(self.outcome, NO_TLS)
-            self.give_up()
+            self.cancel()
         else:
-            self.refuse(HTTP_ANSWERS if data.startswith(b"HTTP/") else NO_TLS)
+            self.refuse(HTTP_PORT if data.startswith(b"HTTP/") else NO_TLS)
 
     def _opened(self, session: ssl.SSLObject) -> None:
         super()._opened(session)
-        self._above = self._protocol
-        self._above.connection_made(self)
+        self._upper = self._protocol
+        self._upper.connection_made(self)
         settle(self.outcome, None)
 
-    def _failed(self, failure: Failure) -> None:
+    def _failed(self, failure: TlsFailure) -> None:
         super()._failed(failure)
         settle(self.outcome, failure)

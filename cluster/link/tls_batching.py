@@ -9,28 +9,28 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from kvstore.cluster.link.tls import Accepted, Tls
-from kvstore.cluster.link.tls_failures import Failure
+from kvstore.cluster.link.tls import TlsProvider, TlsServerLayer
+from kvstore.cluster.link.tls_failures import TlsFailure
 
-SMALL_BYTES = 4_096
+BATCHED_BYTES_MAX = 4_096
 """Far below what makes a socket push back."""
 
 
-class Steps:
+class _BatchedSteps:
     """Takes these steps at the end of the turn, for all connections that were added in it."""
 
-    def __init__(self, *steps: Callable[[Gathered], None]) -> None:
+    def __init__(self, *steps: Callable[[BatchingTlsLayer], None]) -> None:
         self._steps = steps
         self._loop = asyncio.get_running_loop()
-        self._layers: list[Gathered] = []
+        self._layers: list[BatchingTlsLayer] = []
 
-    def add(self, layer: Gathered) -> None:
+    def add(self, layer: BatchingTlsLayer) -> None:
         """It has held something back."""
         if not self._layers:
-            self._loop.call_soon(self._take)
+            self._loop.call_soon(self._run)
         self._layers.append(layer)
 
-    def _take(self) -> None:
+    def _run(self) -> None:
         layers = self._layers
         self._layers = []
         for step in self._steps:
@@ -42,33 +42,38 @@ class Steps:
                     layer.abort()
 
 
-class Gathering:
+class BatchingTlsFactory:
     """What the connections of one port share."""
 
-    def __init__(self, tls: Tls, make_above: Callable[[], asyncio.Protocol], refusal: Callable[[bytes], bytes]) -> None:
+    def __init__(
+        self,
+        tls: TlsProvider,
+        make_protocol: Callable[[], asyncio.Protocol],
+        plaintext_response: Callable[[bytes], bytes],
+    ) -> None:
         self.tls = tls
-        self._make_above = make_above
-        self.refusal = refusal
-        self.reading = Steps(Gathered._decrypt_held, Gathered._hand_on)
-        self.writing = Steps(Gathered._encrypt_held, Gathered._flush)
+        self._make_protocol = make_protocol
+        self.plaintext_response = plaintext_response
+        self.reading = _BatchedSteps(BatchingTlsLayer._decrypt_held, BatchingTlsLayer._deliver)
+        self.writing = _BatchedSteps(BatchingTlsLayer._encrypt_held, BatchingTlsLayer._flush)
 
-    def __call__(self) -> Gathered:
+    def __call__(self) -> BatchingTlsLayer:
         """The next of them."""
-        return Gathered(self, self._make_above())
+        return BatchingTlsLayer(self, self._make_protocol())
 
 
-class Gathered(Accepted):
+class BatchingTlsLayer(TlsServerLayer):
     """One connection of that port."""
 
-    def __init__(self, port: Gathering, above: asyncio.Protocol) -> None:
-        super().__init__(port.tls, above, port.refusal)
-        self._reading = port.reading
-        self._writing = port.writing
+    def __init__(self, factory: BatchingTlsFactory, upper: asyncio.Protocol) -> None:
+        super().__init__(factory.tls, upper, factory.plaintext_response)
+        self._reading = factory.reading
+        self._writing = factory.writing
         self._received = self._to_send = b""
 
     def data_received(self, data: bytes) -> None:
         """See TlsLayer."""
-        if self._is_open and not self._received and len(data) <= SMALL_BYTES:
+        if self._is_open and not self._received and len(data) <= BATCHED_BYTES_MAX:
             self._received = data
             self._reading.add(self)
         else:
@@ -78,7 +83,7 @@ class Gathered(Accepted):
     def write(self, data: bytes | bytearray | memoryview) -> None:
         """See TlsLayer."""
         is_first = self._is_open and not self._to_send and not self._socket.get_write_buffer_size()
-        if is_first and type(data) is bytes and len(data) <= SMALL_BYTES:
+        if is_first and type(data) is bytes and len(data) <= BATCHED_BYTES_MAX:
             self._to_send = data
             self._writing.add(self)
         else:
@@ -88,11 +93,11 @@ class Gathered(Accepted):
     def eof_received(self) -> None:
         """The socket closes after this."""
         self._decrypt_held()
-        self._hand_on()
+        self._deliver()
         self._encrypt_held()
         self._flush()
 
-    def refuse(self, failure: Failure) -> None:
+    def refuse(self, failure: TlsFailure) -> None:
         """See TlsLayer. After a fault OpenSSL encrypts nothing more."""
         self._to_send = b""
         super().refuse(failure)

@@ -10,17 +10,17 @@ from typing import Protocol
 import structlog
 from msgspec import Raw
 
-from kvstore.cluster.link.connections import LOST_UNSENT, Decided, Dialler, Listener, OnAnswer
-from kvstore.cluster.link.discovery import knock
-from kvstore.cluster.link.frames import Home, encode
-from kvstore.cluster.link.handshake import Identity, Proof, why_turned_away
+from kvstore.cluster.link.connections import NOT_SENT, OnDecision, OnReply, PeerDialler, PeerListener
+from kvstore.cluster.link.discovery import fetch_topology
+from kvstore.cluster.link.frames import LocalNode, encode
+from kvstore.cluster.link.handshake import NodeIdentity, Proof, check_caller_identity
 from kvstore.cluster.membership.failure_detector import HEARTBEAT_INTERVAL_S, FailureDetector
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.protocol.messages import AcceptMany, NoReply, PeerResult, Request
 from kvstore.cluster.protocol.versions import MOVING_PROTOCOL
 from kvstore.cluster.runtime.tasks import Tasks, settle
 
-KEPT_BYTES_MAX = 128 * 1024
+CACHED_ACCEPTS_BYTES_MAX = 128 * 1024
 """A larger accept round is not kept in memory to save the work of encoding it again."""
 log = structlog.get_logger()
 
@@ -34,20 +34,20 @@ class Transport(Protocol):
     returns.
     """
 
-    def send(self, node_id: int, request: Request, on_answer: OnAnswer) -> None:
+    def send(self, node_id: int, request: Request, on_reply: OnReply) -> None:
         """Sends the request to the node in that slot."""
 
     def is_alive(self, node_id: int) -> bool:
         """Whether the node seems worth sending to. Advice, never safety."""
 
 
-async def ask(transport: Transport, node_id: int, request: Request, timeout_s: float) -> PeerResult:
+async def send_request(transport: Transport, node_id: int, request: Request, timeout_s: float) -> PeerResult:
     """The answer to one request; Lost where none comes in time."""
-    answered: asyncio.Future[PeerResult] = asyncio.get_running_loop().create_future()
-    transport.send(node_id, request, lambda _, answer: settle(answered, answer))
+    reply: asyncio.Future[PeerResult] = asyncio.get_running_loop().create_future()
+    transport.send(node_id, request, lambda _, result: settle(reply, result))
     try:
         async with asyncio.timeout(timeout_s):
-            return await answered
+            return await reply
     except TimeoutError:
         return NoReply(sent=True)
 
@@ -91,31 +91,31 @@ async def broadcast(
 class PeerTransport:
     """The transport over real sockets: a listener, and a dialler for each other member."""
 
-    def __init__(self, home: Home, tasks: Tasks) -> None:
-        self.home = home
-        self._clock = home.clock
+    def __init__(self, local: LocalNode, tasks: Tasks) -> None:
+        self.local = local
+        self._clock = local.clock
         self._tasks = tasks
-        self._diallers: dict[int, Dialler] = {}
-        self._dialling: dict[int, asyncio.Task[None]] = {}
+        self._diallers: dict[int, PeerDialler] = {}
+        self._dial_tasks: dict[int, asyncio.Task[None]] = {}
         self.detector = FailureDetector()
-        self.identities: dict[int, Identity] = {}
+        self.identities: dict[int, NodeIdentity] = {}
         """Who answered last at each peer's address, by slot, of those that let this node in or were let in."""
         self.on_new_process: Callable[[int], None] = lambda node_id: None
         """Called with the slot of a peer that has restarted, before any message is exchanged with its new process."""
         self.node_id = -1
         self._alive: set[int] = set()
         self._last_accepts: tuple[AcceptMany | None, Raw] = (None, Raw())
-        self._listener = Listener(home, self._on_hello)
+        self._listener = PeerListener(local, self._on_authenticated)
 
     async def start(self, host: str | Sequence[str], port: int, node_id: int) -> None:
         """Listens and begins to dial. Raises OSError when the address can't be had."""
         self.node_id = node_id
         self._alive = {node_id}
         await self._listener.start(host, port)
-        self.meet(self.home.topology())
-        self._tasks.spawn(self._look_around_for_ever(), "look who is alive")
+        self.update_peers(self.local.topology())
+        self._tasks.spawn(self._refresh_liveness_forever(), "look who is alive")
 
-    def meet(self, topology: Topology) -> None:
+    def update_peers(self, topology: Topology) -> None:
         """Dials the members of the topology that is about to be this node's, and no others; none if it is no member.
 
         A member with a new address keeps the connection that it has, until it stops to move there.
@@ -125,47 +125,47 @@ class PeerTransport:
             dialler.flush()
             if node_id not in peers:
                 del self._diallers[node_id]
-                self._dialling.pop(node_id).cancel()
+                self._dial_tasks.pop(node_id).cancel()
                 self._alive.discard(node_id)
-            elif dialler.peer != peers[node_id] or dialler.refusal:
+            elif dialler.peer != peers[node_id] or dialler.rejection:
                 dialler.peer = peers[node_id]
                 dialler.dial_now()
         for node_id in peers.keys() - self._diallers.keys() - {self.node_id}:
-            dialler = Dialler(
-                peers[node_id], self.home, on_heard=self._on_heard, on_up=self._on_up, on_down=self._on_down
+            dialler = PeerDialler(
+                peers[node_id], self.local, on_heard=self._on_heard, on_up=self._on_up, on_down=self._on_down
             )
             self._diallers[node_id] = dialler
-            self._dialling[node_id] = self._tasks.spawn(dialler.run(), f"dial {dialler.peer.name}")
+            self._dial_tasks[node_id] = self._tasks.spawn(dialler.run(), f"dial {dialler.peer.name}")
 
-    async def _look_around_for_ever(self) -> None:
+    async def _refresh_liveness_forever(self) -> None:
         pause_s = HEARTBEAT_INTERVAL_S / 2
         while True:
-            self.look_around()
-            began_s = self._clock.monotonic_s()
+            self.refresh_liveness()
+            start_s = self._clock.monotonic_s()
             await asyncio.sleep(pause_s)
             now_s = self._clock.monotonic_s()
-            self.detector.was_deaf(now_s - began_s - pause_s, now_s)
+            self.detector.discount_stall(now_s - start_s - pause_s, now_s)
 
     async def stop(self) -> None:
         """Stops listening. The diallers end with the node's tasks."""
         await self._listener.stop()
 
-    def send(self, node_id: int, request: Request, on_answer: OnAnswer) -> None:
+    def send(self, node_id: int, request: Request, on_reply: OnReply) -> None:
         """See Transport."""
         if node_id == self.node_id:
-            self.home.on_request(request, 0, on_answer, node_id)
+            self.local.on_request(request, 0, on_reply, node_id)
         elif node_id not in self._diallers:  # it has left, or this node has
-            asyncio.get_running_loop().call_soon(on_answer, node_id, LOST_UNSENT)
+            asyncio.get_running_loop().call_soon(on_reply, node_id, NOT_SENT)
         elif type(request) is AcceptMany:
-            self._diallers[node_id].send(request, on_answer, self._encoded(request))
+            self._diallers[node_id].send(request, on_reply, self._encode_accepts(request))
         else:
-            self._diallers[node_id].send(request, on_answer)
+            self._diallers[node_id].send(request, on_reply)
 
-    def _encoded(self, accepts: AcceptMany) -> Raw:
+    def _encode_accepts(self, accepts: AcceptMany) -> Raw:
         """It goes to one peer after the other, and is encoded once."""
         if accepts is not self._last_accepts[0]:
             encoded = Raw(encode(accepts))
-            if len(encoded) > KEPT_BYTES_MAX:
+            if len(encoded) > CACHED_ACCEPTS_BYTES_MAX:
                 return encoded
             self._last_accepts = accepts, encoded
         return self._last_accepts[1]
@@ -174,7 +174,7 @@ class PeerTransport:
         """See Transport. Looked up several times a request, so it is worked out only now and then."""
         return node_id in self._alive
 
-    def look_around(self) -> None:
+    def refresh_liveness(self) -> None:
         """Works out anew who seems alive; to be called several times a heartbeat."""
         now_s = self._clock.monotonic_s()
         is_up = self.is_connected
@@ -188,69 +188,82 @@ class PeerTransport:
         return node_id == self.node_id or (node_id in self._diallers and self._diallers[node_id].is_up)
 
     def _on_heard(self, node_id: int) -> None:
-        self.detector.heard(node_id, self._clock.monotonic_s())
+        self.detector.record_activity(node_id, self._clock.monotonic_s())
         if node_id not in self._alive:
-            self.look_around()
+            self.refresh_liveness()
 
     def _on_down(self, node_id: int) -> None:
-        self.detector.gone(node_id)
+        self.detector.forget(node_id)
         self._alive.discard(node_id)
 
-    def refusals(self) -> dict[str, list[str]]:
+    def rejections(self) -> dict[str, list[str]]:
         """Why this node was refused when it called last, and by whom."""
         by_reason: dict[str, list[str]] = {}
         for dialler in self._diallers.values():
-            if dialler.refusal:
-                by_reason.setdefault(dialler.refusal, []).append(dialler.peer.name)
+            if dialler.rejection:
+                by_reason.setdefault(dialler.rejection, []).append(dialler.peer.name)
         return by_reason
 
-    def _on_hello(self, identity: Identity, proof: Proof, decided: Decided) -> None:
+    def _on_authenticated(self, identity: NodeIdentity, proof: Proof, on_decision: OnDecision) -> None:
         """A peer proved the secret on a connection that it dialled; whether it is who it says it is, is to be seen."""
-        if proof.peer is not None and proof.epoch > max(self.home.topology().epoch, 1) and self._may_teach(identity):
-            self._tasks.spawn(self._catch_up(identity, proof.peer, decided), f"ask {identity.name} for its topology")
+        if (
+            proof.peer is not None
+            and proof.epoch > max(self.local.topology().epoch, 1)
+            and self._is_trusted_for_topology(identity)
+        ):
+            self._tasks.spawn(
+                self._fetch_topology_then_decide(identity, proof.peer, on_decision),
+                f"ask {identity.name} for its topology",
+            )
         else:
-            self._decide(identity, decided)
+            self._decide(identity, on_decision)
 
-    def _may_teach(self, identity: Identity) -> bool:
+    def _is_trusted_for_topology(self, identity: NodeIdentity) -> bool:
         """Whether its word on who is a member counts. An authority may sign for others than nodes: where a certificate
         is all that a stranger has shown, this node learns of him from a member, if it knows any."""
-        members = self.home.topology().by_name
-        return self.home.tls is None or bool(self.home.secret) or identity.name in members or len(members) == 1
+        members = self.local.topology().by_name
+        return self.local.tls is None or bool(self.local.secret) or identity.name in members or len(members) == 1
 
-    async def _catch_up(self, identity: Identity, peer: tuple[str, int], decided: Decided) -> None:
-        told = await knock(*peer, self.home.identity(), self.home.secret, tls=self.home.tls)
-        if isinstance(told, Topology):
-            self.home.learn(told)
-        self._decide(identity, decided)
+    async def _fetch_topology_then_decide(
+        self, identity: NodeIdentity, peer: tuple[str, int], on_decision: OnDecision
+    ) -> None:
+        result = await fetch_topology(*peer, self.local.identity(), self.local.secret, tls=self.local.tls)
+        if isinstance(result, Topology):
+            self.local.on_topology(result)
+        self._decide(identity, on_decision)
 
-    def _decide(self, identity: Identity, decided: Decided) -> None:
-        dialler = next((one for one in self._diallers.values() if one.peer.name == identity.name), None)
+    def _decide(self, identity: NodeIdentity, on_decision: OnDecision) -> None:
+        dialler = next(
+            (candidate for candidate in self._diallers.values() if candidate.peer.name == identity.name), None
+        )
         if dialler is None:
-            decided(f"{identity.name} is no member of this cluster")
-        elif identity.is_of(self.identities.get(dialler.peer.node_id)):
-            decided(self._let_in(dialler, identity))
+            on_decision(f"{identity.name} is no member of this cluster")
+        elif identity.is_same_process(self.identities.get(dialler.peer.node_id)):
+            on_decision(self._admit(dialler, identity))
         else:
-            self._tasks.spawn(self._look_who_it_is(dialler, identity, decided), f"look who {identity.name} is")
+            self._tasks.spawn(self._verify_identity(dialler, identity, on_decision), f"look who {identity.name} is")
 
-    async def _look_who_it_is(self, dialler: Dialler, identity: Identity, decided: Decided) -> None:
+    async def _verify_identity(self, dialler: PeerDialler, identity: NodeIdentity, on_decision: OnDecision) -> None:
         peer = dialler.peer
-        found = await dialler.who_answers()
-        reason = why_turned_away(peer.name, peer.peer, identity, found)
-        decided(reason or self._let_in(dialler, identity))
+        found = await dialler.identify_peer()
+        reason = check_caller_identity(peer.name, peer.peer, identity, found)
+        on_decision(reason or self._admit(dialler, identity))
 
-    def _let_in(self, dialler: Dialler, identity: Identity) -> str | None:
+    def _admit(self, dialler: PeerDialler, identity: NodeIdentity) -> str | None:
         reason = self._on_up(dialler.peer.node_id, identity)
         if reason is None:
-            dialler.meet(identity)
-            self._listener.part_from(identity)
+            dialler.reconnect_to(identity)
+            self._listener.close_superseded(identity)
         return reason
 
-    def _on_up(self, node_id: int, identity: Identity) -> str | None:
-        is_changed = identity.protocol >= MOVING_PROTOCOL  # its zone may be a new one; its topology will say so
-        reason = None if is_changed else self.home.admit(identity.name, identity.zone)
+    def _on_up(self, node_id: int, identity: NodeIdentity) -> str | None:
+        has_changed_membership = (
+            identity.protocol >= MOVING_PROTOCOL
+        )  # its zone may be a new one; its topology will say so
+        reason = None if has_changed_membership else self.local.check_peer(identity.name, identity.zone)
         if reason is not None:
             return reason
-        if node_id in self.identities and not identity.is_of(self.identities[node_id]):
+        if node_id in self.identities and not identity.is_same_process(self.identities[node_id]):
             self.on_new_process(node_id)
         self.identities[node_id] = identity
         return None

@@ -29,7 +29,7 @@ from typing import Any
 
 import structlog
 
-from kvstore.cluster.link.transport import ask
+from kvstore.cluster.link.transport import send_request
 from kvstore.cluster.locks.replicated_register import ReplicatedRegisters, why_not_changed
 from kvstore.cluster.locks.wait_queue import STAMPS_PER_MS, Line
 from kvstore.cluster.model.locks.lease_tracker import LeaseWatch
@@ -201,7 +201,7 @@ class Keeper:
 
     async def confirm(self, waiting: Waiting) -> bool | None:
         """Whether its client is still there; None where its node does not say."""
-        answer = await ask(self._context.transport, waiting.node_id, LockConfirm(waiting.number), CONFIRM_S)
+        answer = await send_request(self._context.transport, waiting.node_id, LockConfirm(waiting.number), CONFIRM_S)
         if isinstance(answer, LockAnswered):
             return answer.yes
         self._silent_until_s[waiting.node_id] = self._clock.monotonic_s() + SILENT_S

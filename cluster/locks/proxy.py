@@ -277,7 +277,7 @@ class LockDesk:
     def _keepers(self, key: bytes) -> list[int] | Unavailable:
         """Whom to ask, in this order; why there is no use in asking."""
         topology = self._topology()
-        alive = self._context.peer_health.writable(topology.replicas_of(key), needs_room=False)
+        alive = self._context.peer_health.writable(topology.replicas_of(key), needs_space=False)
         if len(alive) < topology.majority:
             return Unavailable(topology.majority, len(alive), topology.names(alive))
         return alive
@@ -323,8 +323,8 @@ class LockDesk:
     def _is_there(self, node_id: int) -> bool:
         """One that stops still answers what it was asked."""
         roster = self._context.peer_health
-        is_finishing = roster.bars.get(node_id) == HealthFlag.LEAVING and roster.is_readable(node_id)
-        return is_finishing or roster.is_writable(node_id, needs_room=False)
+        is_finishing = roster.flags.get(node_id) == HealthFlag.LEAVING and roster.is_readable(node_id)
+        return is_finishing or roster.is_writable(node_id, needs_space=False)
 
     def _give_back(self, key: bytes, token: bytes) -> None:
         """Nobody was told of this grant, if there is one."""

@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Sequence
 
 from kvstore.cluster.coordination.driver import ProtocolContext
 from kvstore.cluster.coordination.writing.primary import Primary
-from kvstore.cluster.link.transport import ask
+from kvstore.cluster.link.transport import send_request
 from kvstore.cluster.locks.manager import Keeper
 from kvstore.cluster.locks.proxy import DeskRequest, LockDesk
 from kvstore.cluster.locks.replicated_register import ReplicatedRegisters, why_not_changed
@@ -74,7 +74,7 @@ class ClusterLocks:
         if why_unfit is None and isinstance(request, LockAcquire | LockStep):
             key = request.key if isinstance(request, LockStep) else request.waiting.key
             topology = self._topology()
-            why_unfit = self._context.peer_health.why_cut_off(topology.replicas_of(key), topology.majority)
+            why_unfit = self._context.peer_health.isolation_reason(topology.replicas_of(key), topology.majority)
         if why_unfit is not None:
             respond(token, Unhealthy(why_unfit))
         else:
@@ -164,7 +164,7 @@ class ClusterLocks:
         return [_shown(name_of_lock(key), states[key], looks.get(key)) for key, _ in values]
 
     async def _look(self, node_id: int, locks: list[tuple[bytes, bytes]], look_s: float) -> dict[bytes, _Look]:
-        answer = await ask(self._context.transport, node_id, LockLook(locks), look_s)
+        answer = await send_request(self._context.transport, node_id, LockLook(locks), look_s)
         if not isinstance(answer, LocksLooked):
             return {}
         looks = zip(locks, answer.lines, answer.heads or [[] for _ in locks], strict=False)

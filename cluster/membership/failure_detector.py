@@ -9,7 +9,7 @@ from __future__ import annotations
 
 HEARTBEAT_INTERVAL_S = 0.2
 """One small message per peer and interval; also the first guess of the mean."""
-SILENT_MEANS = 3.0
+SUSPECT_AFTER_INTERVALS = 3.0
 """Mean intervals of silence, 0.6 s at rest: whoever asks shall have an answer within a second, also about a key whose
 primary has just been paused. Cassandra waits for 18; we only lose a detour."""
 MEAN_S_MAX = 1.0
@@ -25,7 +25,7 @@ class FailureDetector:
         self._heard_s: dict[int, float] = {}
         self._mean_s: dict[int, float] = {}
 
-    def heard(self, node_id: int, now_s: float) -> None:
+    def record_activity(self, node_id: int, now_s: float) -> None:
         """A sign of life from that node, at that moment of the monotonic clock."""
         last = self._heard_s.get(node_id)
         if last is not None:
@@ -34,12 +34,12 @@ class FailureDetector:
             self._mean_s[node_id] = min(max(mean, HEARTBEAT_INTERVAL_S), MEAN_S_MAX)
         self._heard_s[node_id] = now_s
 
-    def gone(self, node_id: int) -> None:
+    def forget(self, node_id: int) -> None:
         """The connection broke: nothing is known until it is heard again."""
         self._heard_s.pop(node_id, None)
         self._mean_s.pop(node_id, None)
 
-    def was_deaf(self, seconds: float, now_s: float) -> None:
+    def discount_stall(self, seconds: float, now_s: float) -> None:
         """This node had no time to listen for so long: what was said meanwhile was read late, or is still to be."""
         for node_id, heard_s in self._heard_s.items():
             self._heard_s[node_id] = min(heard_s + seconds, now_s)
@@ -47,4 +47,6 @@ class FailureDetector:
     def is_alive(self, node_id: int, now_s: float) -> bool:
         """Whether it is worth sending to."""
         last_s = self._heard_s.get(node_id)
-        return last_s is not None and now_s - last_s < SILENT_MEANS * self._mean_s.get(node_id, HEARTBEAT_INTERVAL_S)
+        return last_s is not None and now_s - last_s < SUSPECT_AFTER_INTERVALS * self._mean_s.get(
+            node_id, HEARTBEAT_INTERVAL_S
+        )

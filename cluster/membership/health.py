@@ -30,7 +30,7 @@ class HealthFlag(IntFlag):
     """It stops, and begins nothing more for others. It only tells them: what is begun still gets its vote."""
 
 
-WORDS = {
+FLAG_DESCRIPTIONS = {
     HealthFlag.READ_ONLY: "read-only: its disk is full",
     HealthFlag.RECOVERING: "recovering: it lost some of what it had promised and accepted",
     HealthFlag.BAD_CLOCK: "its wall clock is off",
@@ -39,7 +39,7 @@ WORDS = {
     HealthFlag.LEAVING: "it is stopping",
 }
 """What a peer's bars mean, for those who see only the bars."""
-WRITE_BARS = (
+WRITE_BLOCKING_FLAGS = (
     HealthFlag.READ_ONLY
     | HealthFlag.STUCK
     | HealthFlag.RECOVERING
@@ -47,61 +47,61 @@ WRITE_BARS = (
     | HealthFlag.UNVERIFIED
     | HealthFlag.LEAVING
 )
-READ_BARS = HealthFlag.RECOVERING | HealthFlag.BAD_CLOCK | HealthFlag.UNVERIFIED
+READ_BLOCKING_FLAGS = HealthFlag.RECOVERING | HealthFlag.BAD_CLOCK | HealthFlag.UNVERIFIED
 
 
-def _write_bars(needs_room: bool) -> HealthFlag:
-    return WRITE_BARS if needs_room else WRITE_BARS & ~HealthFlag.READ_ONLY
+def _write_blocking_flags(needs_space: bool) -> HealthFlag:
+    return WRITE_BLOCKING_FLAGS if needs_space else WRITE_BLOCKING_FLAGS & ~HealthFlag.READ_ONLY
 
 
 class NodeHealth:
     """What stands against this node, each with its reason in words."""
 
     def __init__(self) -> None:
-        self.bars = HealthFlag(0)
+        self.flags = HealthFlag(0)
         self.recovering: set[int] = set()
         """The partitions of which this node has still to learn what it holds."""
         self._reasons: dict[HealthFlag, str] = {}
         self.on_fit: Callable[[], None] = lambda: None
         """Called when nothing stands against it any longer."""
 
-    def bar(self, bar: HealthFlag, reason: str) -> None:
+    def set_flag(self, flag: HealthFlag, reason: str) -> None:
         """From now on this stands against it."""
-        self._reasons[bar] = reason
-        self.bars |= bar
+        self._reasons[flag] = reason
+        self.flags |= flag
 
-    def clear(self, bar: HealthFlag) -> None:
+    def clear_flag(self, flag: HealthFlag) -> None:
         """It does no longer."""
-        stood = self.bars
-        self._reasons.pop(bar, None)
-        self.bars &= ~bar
-        if stood and not self.bars:
+        previous = self.flags
+        self._reasons.pop(flag, None)
+        self.flags &= ~flag
+        if previous and not self.flags:
             self.on_fit()
 
-    def why_no_reads(self) -> str | None:
+    def read_rejection(self) -> str | None:
         """Why this replica can't say what it holds; None when it can."""
-        return self._reason(READ_BARS)
+        return self._first_reason(READ_BLOCKING_FLAGS)
 
-    def why_no_writes(self, needs_room: bool = True) -> str | None:
+    def write_rejection(self, needs_space: bool = True) -> str | None:
         """Why this node neither promises, accepts nor proposes; None when it does."""
-        return self._reason(_write_bars(needs_room))
+        return self._first_reason(_write_blocking_flags(needs_space))
 
-    def why_not(self, partition: int, reads: bool, needs_room: bool = True) -> str | None:
+    def partition_rejection(self, partition: int, is_read: bool, needs_space: bool = True) -> str | None:
         """Why this replica can't answer a read, or a prepare or accept, of a key of the partition; None when it can."""
-        bars = HealthFlag.UNVERIFIED if reads else _write_bars(needs_room) & ~HealthFlag.RECOVERING
-        return self._reason(bars | HealthFlag.RECOVERING if partition in self.recovering else bars)
+        flags = HealthFlag.UNVERIFIED if is_read else _write_blocking_flags(needs_space) & ~HealthFlag.RECOVERING
+        return self._first_reason(flags | HealthFlag.RECOVERING if partition in self.recovering else flags)
 
-    def why(self, bar: HealthFlag) -> str | None:
+    def reason_for(self, flag: HealthFlag) -> str | None:
         """The reason of this one; None when it does not stand."""
-        return self._reasons.get(bar)
+        return self._reasons.get(flag)
 
     @property
     def reasons(self) -> list[str]:
         """All that stands against it, in words."""
         return list(self._reasons.values())
 
-    def _reason(self, bars: HealthFlag) -> str | None:
-        return next((reason for bar, reason in self._reasons.items() if bar & bars), None)
+    def _first_reason(self, flags: HealthFlag) -> str | None:
+        return next((reason for flag, reason in self._reasons.items() if flag & flags), None)
 
 
 class PeerHealth:
@@ -113,7 +113,7 @@ class PeerHealth:
         self._own = own
         self._unreadable: set[int] = set()
         self._unwritable: set[int] = set()
-        self.bars: dict[int, HealthFlag] = {}
+        self.flags: dict[int, HealthFlag] = {}
         """What each peer last said of itself, by slot."""
         self.protocols = {own_id: LATEST_PROTOCOL}
         """The highest that each has said that it speaks, by slot."""
@@ -129,64 +129,64 @@ class PeerHealth:
         self.protocols[node_id] = protocol
         self._restarted.discard(node_id)
 
-    def speaks(self, node_id: int, protocol: int) -> bool:
+    def supports_protocol(self, node_id: int, protocol: int) -> bool:
         """Return True if the process that runs in this slot now has reported at least this protocol version."""
         return self.protocols.get(node_id, 0) >= protocol and node_id not in self._restarted
 
     def keeps_request_logs(self, node_id: int) -> bool:
         """Return True if the node is known to support request ids. An older release silently drops them."""
-        return self.speaks(node_id, REQUEST_LOG_PROTOCOL)
+        return self.supports_protocol(node_id, REQUEST_LOG_PROTOCOL)
 
-    def can_move(self, node_id: int) -> bool:
+    def supports_rebalancing(self, node_id: int) -> bool:
         """Whether the node seems alive, and understands what is said about members that change."""
         return self.protocols.get(node_id, 0) >= MOVING_PROTOCOL and self._is_alive(node_id)
 
-    def told(self, node_id: int, bars: int) -> None:
+    def note_flags(self, node_id: int, flags: int) -> None:
         """A peer has said what stands against it."""
-        said = HealthFlag(bars)
-        self.bars[node_id] = said
-        (self._unreadable.add if said & READ_BARS else self._unreadable.discard)(node_id)
-        (self._unwritable.add if said & WRITE_BARS else self._unwritable.discard)(node_id)
+        reported = HealthFlag(flags)
+        self.flags[node_id] = reported
+        (self._unreadable.add if reported & READ_BLOCKING_FLAGS else self._unreadable.discard)(node_id)
+        (self._unwritable.add if reported & WRITE_BLOCKING_FLAGS else self._unwritable.discard)(node_id)
 
     def is_readable(self, node_id: int) -> bool:
         """Whether the node seems worth asking for what it holds."""
         if node_id == self._own_id:
-            bars = self._own.bars
-            return not bars or not bars & READ_BARS
+            flags = self._own.flags
+            return not flags or not flags & READ_BLOCKING_FLAGS
         return node_id not in self._unreadable and self._is_alive(node_id)
 
-    def is_writable(self, node_id: int, needs_room: bool = True) -> bool:
+    def is_writable(self, node_id: int, needs_space: bool = True) -> bool:
         """Whether the node seems worth asking for a promise or an accept, and may be a primary."""
         if node_id == self._own_id:
-            bars = self._own.bars
-            return not bars or not bars & _write_bars(needs_room)
-        if node_id in self._unwritable and (needs_room or self.bars[node_id] & _write_bars(needs_room)):
+            flags = self._own.flags
+            return not flags or not flags & _write_blocking_flags(needs_space)
+        if node_id in self._unwritable and (needs_space or self.flags[node_id] & _write_blocking_flags(needs_space)):
             return False
         return self._is_alive(node_id)
 
     @property
     def is_clock_right(self) -> bool:
         """Whether nothing is known against this node's own wall clock."""
-        return not self._own.bars & HealthFlag.BAD_CLOCK
+        return not self._own.flags & HealthFlag.BAD_CLOCK
 
     def readable(self, node_ids: Iterable[int]) -> list[int]:
         """Those of them that are, in order."""
         return [node_id for node_id in node_ids if self.is_readable(node_id)]
 
-    def writable(self, node_ids: Sequence[int], needs_room: bool = True) -> list[int]:
+    def writable(self, node_ids: Sequence[int], needs_space: bool = True) -> list[int]:
         """Those of them that are, in order; those with a full disk last, who are the primaries of no other writes."""
-        if not self._unwritable and not self._own.bars:
+        if not self._unwritable and not self._own.flags:
             own_id = self._own_id
             is_alive = self._is_alive
             return [node_id for node_id in node_ids if node_id == own_id or is_alive(node_id)]
         found = [node_id for node_id in node_ids if self.is_writable(node_id)]
-        if not needs_room and len(found) < len(node_ids):
+        if not needs_space and len(found) < len(node_ids):
             found += [
-                node_id for node_id in node_ids if node_id not in found and self.is_writable(node_id, needs_room=False)
+                node_id for node_id in node_ids if node_id not in found and self.is_writable(node_id, needs_space=False)
             ]
         return found
 
-    def why_cut_off(self, node_ids: Sequence[int], majority: int) -> str | None:
+    def isolation_reason(self, node_ids: Sequence[int], majority: int) -> str | None:
         """Why this node can propose nothing to these replicas, though others may: a firewall can let their calls in
         and none of its own out. None where it reaches enough."""
         is_enough = sum(map(self._is_alive, node_ids)) >= min(majority, len(node_ids))
@@ -194,4 +194,4 @@ class PeerHealth:
 
     def primary_of(self, node_ids: Sequence[int]) -> int | None:
         """The one of a replica set to which strong writes go: the first that is writable; None where there is none."""
-        return next(iter(self.writable(node_ids, needs_room=False)), None)
+        return next(iter(self.writable(node_ids, needs_space=False)), None)

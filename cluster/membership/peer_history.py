@@ -26,12 +26,12 @@ from kvstore.cluster.protocol.heartbeat_messages import Remembered
 
 PEERS = "peers"
 """The fact under which this is on disk."""
-GROWTH_WRITTEN = 16
+PERSIST_AFTER_COMMITS = 16
 """Commits by which a member must have grown to be written down again. Writing is a commit too, which the others hear
 of: with this, idle nodes come to rest, since each write answers at least so many commits of somebody else."""
 
 
-class Run(msgspec.Struct, frozen=True, array_like=True):
+class PeerRun(msgspec.Struct, frozen=True, array_like=True):
     """One run of a member's process, as it was heard."""
 
     incarnation: str
@@ -50,143 +50,145 @@ class Run(msgspec.Struct, frozen=True, array_like=True):
         return not (self.is_recovering or self.has_only_asked)
 
 
-class Memory(msgspec.Struct, frozen=True, array_like=True):
+class PeerRecord(msgspec.Struct, frozen=True, array_like=True):
     """What is remembered of one member."""
 
-    last: Run
-    before: Run | None = None
+    last: PeerRun
+    before: PeerRun | None = None
     """The run that was heard before the last one."""
 
 
 _encode = msgspec.msgpack.Encoder().encode
-_decode = msgspec.msgpack.Decoder(dict[int, Memory]).decode
+_decode = msgspec.msgpack.Decoder(dict[int, PeerRecord]).decode
 
 
-class PeerMemory:
+class PeerHistory:
     """Slot -> what is remembered. Pure: who calls it sees to the disk."""
 
     def __init__(self, written: bytes | None) -> None:
         """written: what pack() gave, None on a new folder."""
-        self._memories = _decode(written) if written else {}
-        self._written = dict(self._memories)
-        self._unheard = {memory.last.boot for memory in self._memories.values()}
+        self._records = _decode(written) if written else {}
+        self._written = dict(self._records)
+        self._loaded_boots = {record.last.boot for record in self._records.values()}
         """Runs that are known from the disk alone: they may have committed more than was written down."""
         self._early: dict[int, tuple[int, int]] = {}  # (boot, sequence) of a run that has not said yet that it is full
 
     @property
     def node_ids(self) -> frozenset[int]:
         """Of whom anything is remembered."""
-        return frozenset(self._memories)
+        return frozenset(self._records)
 
-    def tell(self, node_id: int, boot: int) -> Remembered | None:
+    def history_for(self, node_id: int, boot: int) -> Remembered | None:
         """What to tell that run of a member about itself; None when nothing was remembered before it."""
-        memory = self._memories.get(node_id)
-        if memory is None:
+        record = self._records.get(node_id)
+        if record is None:
             return None
-        if memory.last.boot == boot:
-            return None if memory.before is None else _remembered(memory.before)
-        is_superseded = memory.before is not None and memory.before.boot == boot
-        return _remembered(memory.last, is_superseded)
+        if record.last.boot == boot:
+            return None if record.before is None else _remembered(record.before)
+        is_superseded = record.before is not None and record.before.boot == boot
+        return _remembered(record.last, is_superseded)
 
-    def may_be_more(self, node_id: int, boot: int) -> bool:
+    def may_be_outdated(self, node_id: int, boot: int) -> bool:
         """Whether the member may have committed more than tell() says: what was heard last went with this process."""
-        memory = self._memories.get(node_id)
-        run = None if memory is None else memory.before if memory.last.boot == boot else memory.last
-        return run is not None and run.boot in self._unheard
+        record = self._records.get(node_id)
+        run = None if record is None else record.before if record.last.boot == boot else record.last
+        return run is not None and run.boot in self._loaded_boots
 
-    def asked(self, node_id: int, incarnation: str, boot: int) -> None:
+    def note_query(self, node_id: int, incarnation: str, boot: int) -> None:
         """A member that is not verified yet has asked what is remembered of it."""
-        if node_id not in self._memories:
-            self._memories[node_id] = Memory(Run(incarnation, boot, 0, has_only_asked=True))
+        if node_id not in self._records:
+            self._records[node_id] = PeerRecord(PeerRun(incarnation, boot, 0, has_only_asked=True))
 
-    def met(self, node_id: int, incarnation: str, boot: int, commit_sequence: int) -> None:
+    def note_full_member(self, node_id: int, incarnation: str, boot: int, commit_sequence: int) -> None:
         """A full member has said who it is."""
-        self._unheard.discard(boot)
-        memory = self._memories.get(node_id)
+        self._loaded_boots.discard(boot)
+        record = self._records.get(node_id)
         early_boot, early_sequence = self._early.get(node_id, (0, 0))
         if early_boot == boot:
             commit_sequence = max(commit_sequence, early_sequence)
-        if memory is None:
-            self._memories[node_id] = Memory(Run(incarnation, boot, commit_sequence))
-        elif memory.last.boot == boot and memory.last.has_only_asked:
-            self._memories[node_id] = Memory(Run(incarnation, boot, commit_sequence), memory.before)
-        elif memory.last.boot == boot:
-            self._grow(node_id, memory, commit_sequence)
-        elif memory.before is None or memory.before.boot != boot:  # not one that is superseded, or a late message of it
-            self._memories[node_id] = Memory(Run(incarnation, boot, commit_sequence), memory.last)
+        if record is None:
+            self._records[node_id] = PeerRecord(PeerRun(incarnation, boot, commit_sequence))
+        elif record.last.boot == boot and record.last.has_only_asked:
+            self._records[node_id] = PeerRecord(PeerRun(incarnation, boot, commit_sequence), record.before)
+        elif record.last.boot == boot:
+            self._advance(node_id, record, commit_sequence)
+        elif record.before is None or record.before.boot != boot:  # not one that is superseded, or a late message of it
+            self._records[node_id] = PeerRecord(PeerRun(incarnation, boot, commit_sequence), record.last)
 
-    def recovers(self, node_id: int, boot: int) -> None:
+    def note_recovering(self, node_id: int, boot: int) -> None:
         """A member has said that it lost its memory and learns it anew."""
-        memory = self._memories.get(node_id)
-        if memory is None:
-            self._memories[node_id] = Memory(Run("", boot, 0, is_recovering=True))
-        elif memory.last.boot == boot:
-            if not memory.last.is_recovering:
-                self._memories[node_id] = Memory(structs.replace(memory.last, is_recovering=True), memory.before)
-        elif memory.before is None or memory.before.boot != boot:  # as in met()
-            last = memory.last
-            run = Run(last.incarnation, boot, last.commit_sequence, is_recovering=True)
-            self._memories[node_id] = Memory(run, last)
+        record = self._records.get(node_id)
+        if record is None:
+            self._records[node_id] = PeerRecord(PeerRun("", boot, 0, is_recovering=True))
+        elif record.last.boot == boot:
+            if not record.last.is_recovering:
+                self._records[node_id] = PeerRecord(structs.replace(record.last, is_recovering=True), record.before)
+        elif record.before is None or record.before.boot != boot:  # as in met()
+            last = record.last
+            run = PeerRun(last.incarnation, boot, last.commit_sequence, is_recovering=True)
+            self._records[node_id] = PeerRecord(run, last)
 
-    def told(self, node_id: int, boot: int, commit_sequence: int) -> None:
+    def note_commit_sequence(self, node_id: int, boot: int, commit_sequence: int) -> None:
         """A frame of replies said how far that run of a member has committed."""
-        memory = self._memories.get(node_id)
-        if memory is not None and memory.last.boot == boot and memory.last.is_full:
-            self._grow(node_id, memory, commit_sequence)
+        record = self._records.get(node_id)
+        if record is not None and record.last.boot == boot and record.last.is_full:
+            self._advance(node_id, record, commit_sequence)
         else:
             self._early[node_id] = (boot, commit_sequence)
 
-    def forget(self) -> None:
+    def clear(self) -> None:
         """This node has lost its memory: what it remembers of others may be of long ago."""
-        self._memories.clear()
+        self._records.clear()
         self._early.clear()
 
-    def has_news(self, node_id: int) -> bool:
+    def must_persist(self, node_id: int) -> bool:
         """Whether the disk does not know whose folder the member has, or whether it recovers: not to be put off."""
-        memory = self._memories.get(node_id)
+        record = self._records.get(node_id)
         written = self._written.get(node_id)
-        if memory is None or written is None:
-            return memory is not None
-        is_known = written.last.incarnation == memory.last.incarnation
-        return not is_known or written.last.is_recovering != memory.last.is_recovering
+        if record is None or written is None:
+            return record is not None
+        is_known = written.last.incarnation == record.last.incarnation
+        return not is_known or written.last.is_recovering != record.last.is_recovering
 
-    def is_worth_writing(self, is_away: Callable[[int], bool]) -> bool:
+    def should_persist(self, is_down: Callable[[int], bool]) -> bool:
         """Whether what is on disk is too far behind: a new run, much growth, or any for a member that is away."""
-        return any(self._is_behind(node_id, memory, is_away) for node_id, memory in self._memories.items())
+        return any(self._is_behind(node_id, record, is_down) for node_id, record in self._records.items())
 
-    def _is_behind(self, node_id: int, memory: Memory, is_away: Callable[[int], bool]) -> bool:
+    def _is_behind(self, node_id: int, record: PeerRecord, is_down: Callable[[int], bool]) -> bool:
         written = self._written.get(node_id)
-        if written is memory:
+        if written is record:
             return False
-        if written is None or written.last.boot != memory.last.boot or memory.last.is_recovering:
+        if written is None or written.last.boot != record.last.boot or record.last.is_recovering:
             return True
-        if written.last.has_only_asked != memory.last.has_only_asked:
+        if written.last.has_only_asked != record.last.has_only_asked:
             return True
-        growth = memory.last.commit_sequence - written.last.commit_sequence
-        return growth >= GROWTH_WRITTEN or is_away(node_id)
+        growth = record.last.commit_sequence - written.last.commit_sequence
+        return growth >= PERSIST_AFTER_COMMITS or is_down(node_id)
 
     def pack(self) -> bytes:
         """All of it, for the disk; from now on that counts as written."""
-        self._written = dict(self._memories)
-        return _encode(self._memories)
+        self._written = dict(self._records)
+        return _encode(self._records)
 
-    def _grow(self, node_id: int, memory: Memory, commit_sequence: int) -> None:
-        last = memory.last
+    def _advance(self, node_id: int, record: PeerRecord, commit_sequence: int) -> None:
+        last = record.last
         if commit_sequence > last.commit_sequence:
-            self._memories[node_id] = Memory(structs.replace(last, commit_sequence=commit_sequence), memory.before)
+            self._records[node_id] = PeerRecord(structs.replace(last, commit_sequence=commit_sequence), record.before)
 
 
-def only_folders(written: bytes | None) -> bytes:
+def keep_only_incarnations(written: bytes | None) -> bytes:
     """What pack() gave, without all but whose folder each member has: what remains true of copies of them.
 
     Copies of a running cluster are of different moments, so how far a member was says nothing of its copy.
     """
-    memories = _decode(written) if written else {}
+    records = _decode(written) if written else {}
     runs = {
-        node_id: Run(memory.last.incarnation, 0, 0) for node_id, memory in memories.items() if memory.last.incarnation
+        node_id: PeerRun(record.last.incarnation, 0, 0)
+        for node_id, record in records.items()
+        if record.last.incarnation
     }
-    return _encode({node_id: Memory(run) for node_id, run in runs.items()})
+    return _encode({node_id: PeerRecord(run) for node_id, run in runs.items()})
 
 
-def _remembered(run: Run, is_superseded: bool = False) -> Remembered:
+def _remembered(run: PeerRun, is_superseded: bool = False) -> Remembered:
     return Remembered(run.incarnation, run.commit_sequence, is_superseded, run.is_recovering)

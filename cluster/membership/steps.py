@@ -37,7 +37,7 @@ class Replace(_Step, frozen=True):
         return f"replace {self.old} {self.new}"
 
 
-class Address(_Step, frozen=True):
+class SetAddress(_Step, frozen=True, tag="address"):
     """From now on the other members reach this one there."""
 
     name: str
@@ -48,7 +48,7 @@ class Address(_Step, frozen=True):
         return f"address {self.name} {f'[{self.host}]' if ':' in self.host else self.host}:{self.port}"
 
 
-class Zone(_Step, frozen=True):
+class SetZone(_Step, frozen=True, tag="zone"):
     """From now on the member stands in that zone."""
 
     name: str
@@ -58,7 +58,7 @@ class Zone(_Step, frozen=True):
         return f"zone {self.name} {self.zone}"
 
 
-class Replicas(_Step, frozen=True):
+class SetReplicas(_Step, frozen=True, tag="replicas"):
     """From now on so many nodes hold each key."""
 
     replicas: int
@@ -74,15 +74,15 @@ class Balance(_Step, frozen=True):
         return "balance"
 
 
-Step = Join | Leave | Replace | Address | Zone | Replicas | Balance
+MembershipStep = Join | Leave | Replace | SetAddress | SetZone | SetReplicas | Balance
 
 
-def with_step(staged: tuple[Step, ...], step: Step) -> tuple[Step, ...]:
+def add_step(staged: tuple[MembershipStep, ...], step: MembershipStep) -> tuple[MembershipStep, ...]:
     """The steps and one more, which takes the place of an earlier one that sets the same thing."""
-    return tuple({_subject(one): one for one in (*staged, step)}.values())
+    return tuple({_subject(candidate): candidate for candidate in (*staged, step)}.values())
 
 
-def _subject(step: Step) -> object:
-    if isinstance(step, Address | Zone):
+def _subject(step: MembershipStep) -> object:
+    if isinstance(step, SetAddress | SetZone):
         return type(step), step.name
-    return Replicas if isinstance(step, Replicas) else step
+    return SetReplicas if isinstance(step, SetReplicas) else step

@@ -37,7 +37,7 @@ class Member(msgspec.Struct, frozen=True):
         return f"[{self.peer_host}]:{self.peer_port}" if ":" in self.peer_host else f"{self.peer_host}:{self.peer_port}"
 
 
-class Former(msgspec.Struct, frozen=True):
+class RemovedMember(msgspec.Struct, frozen=True):
     """A node that was a member. Its name may be given again, its slot never."""
 
     name: str
@@ -48,11 +48,11 @@ class Former(msgspec.Struct, frozen=True):
 
 Placement = tuple[tuple[int, ...], ...]
 """The slots that hold each partition, in order of preference."""
-Voters = tuple[tuple[int, ...], Votes]
+ReplicaQuorum = tuple[tuple[int, ...], Votes]
 """Slots in ascending order, for whom they prefer is one to those who vote; and what they are counted with."""
 
 
-class Phase(StrEnum):
+class ChangePhase(StrEnum):
     """The epochs of a change, one each."""
 
     ADMITTING = "admitting"
@@ -69,14 +69,14 @@ class Phase(StrEnum):
     ABORTED = "aborted"
 
 
-class Move(msgspec.Struct, frozen=True, omit_defaults=True):
+class MembershipChange(msgspec.Struct, frozen=True, omit_defaults=True):
     """A change of the members that was committed."""
 
     number: int
     """Its first epoch."""
     steps: tuple[str, ...]
-    phase: Phase
-    electorate: tuple[int, ...] = ()
+    phase: ChangePhase
+    voters: tuple[int, ...] = msgspec.field(name="electorate", default=())
     """See Topology.electorate."""
     members: tuple[Member, ...] = ()
     """As they will be."""
@@ -96,7 +96,7 @@ class Move(msgspec.Struct, frozen=True, omit_defaults=True):
     @property
     def may_abort(self) -> bool:
         """Whether the last step is still to be taken, and there is something to go back to."""
-        return self.phase in (Phase.ADMITTING, Phase.JOINT, Phase.STREAMING) and not self.is_forced
+        return self.phase in (ChangePhase.ADMITTING, ChangePhase.JOINT, ChangePhase.STREAMING) and not self.is_forced
 
 
 class Topology(msgspec.Struct, frozen=True, dict=True, omit_defaults=True):
@@ -113,8 +113,8 @@ class Topology(msgspec.Struct, frozen=True, dict=True, omit_defaults=True):
     partitions: int
     placement: Placement = ()
     """Empty where it is that of rendezvous hashing, as it is at first."""
-    last_move: Move | None = None
-    former: tuple[Former, ...] = ()
+    last_change: MembershipChange | None = msgspec.field(name="last_move", default=None)
+    removed: tuple[RemovedMember, ...] = msgspec.field(name="former", default=())
 
     @property
     def is_changed(self) -> bool:
@@ -122,10 +122,10 @@ class Topology(msgspec.Struct, frozen=True, dict=True, omit_defaults=True):
         return bool(self.placement)
 
     @cached_property
-    def move(self) -> Move | None:
+    def change(self) -> MembershipChange | None:
         """The change that is under way."""
-        move = self.last_move
-        return None if move is None or move.phase in (Phase.DONE, Phase.ABORTED) else move
+        change = self.last_change
+        return None if change is None or change.phase in (ChangePhase.DONE, ChangePhase.ABORTED) else change
 
     @cached_property
     def n(self) -> int:
@@ -148,18 +148,18 @@ class Topology(msgspec.Struct, frozen=True, dict=True, omit_defaults=True):
         return {member.name: member for member in self.members}
 
     @cached_property
-    def electorate(self) -> tuple[int, ...]:
+    def voters(self) -> tuple[int, ...]:
         """Who decides the next epoch: the members, less those who may still be sent back or have nothing left."""
-        return tuple(self.by_node_id) if self.move is None else self.move.electorate
+        return tuple(self.by_node_id) if self.change is None else self.change.voters
 
     @cached_property
     def leaving(self) -> frozenset[int]:
         """Who will be no member once the change has ended."""
-        staying = self.members if self.move is None else self.move.members
+        staying = self.members if self.change is None else self.change.members
         return frozenset(self.by_node_id) - {member.node_id for member in staying}
 
     @cached_property
-    def homes(self) -> Placement:
+    def owners(self) -> Placement:
         """The replicas that have all of each partition."""
         if self.placement:
             return self.placement
@@ -168,36 +168,38 @@ class Topology(msgspec.Struct, frozen=True, dict=True, omit_defaults=True):
         return tuple(tuple(self.by_name[name].node_id for name in names) for names in sets)
 
     @cached_property
-    def sets(self) -> tuple[Placement, ...]:
+    def replica_sets(self) -> tuple[Placement, ...]:
         """Of each partition the replica sets in which a vote has to be won: its homes, and while it moves the next."""
-        if self.move is None or self.move.phase not in (Phase.JOINT, Phase.STREAMING):
-            return tuple((node_ids,) for node_ids in self.homes)
-        pairs = zip(self.homes, self.move.placement, strict=True)
+        if self.change is None or self.change.phase not in (ChangePhase.JOINT, ChangePhase.STREAMING):
+            return tuple((node_ids,) for node_ids in self.owners)
+        pairs = zip(self.owners, self.change.placement, strict=True)
         return tuple((old,) if set(old) == set(new) else (old, new) for old, new in pairs)
 
     @cached_property
-    def moving(self) -> tuple[int, ...]:
+    def moving_partitions(self) -> tuple[int, ...]:
         """The partitions that the change gives another replica set."""
-        others = () if self.move is None else self.move.placement
+        others = () if self.change is None else self.change.placement
         return tuple(
-            partition for partition, node_ids in enumerate(others) if set(node_ids) != set(self.homes[partition])
+            partition for partition, node_ids in enumerate(others) if set(node_ids) != set(self.owners[partition])
         )
 
     @cached_property
     def replica_ids(self) -> Placement:
         """Who is asked about each partition, in order of preference: all of its sets."""
-        return tuple(tuple(dict.fromkeys(node_id for node_ids in sets for node_id in node_ids)) for sets in self.sets)
+        return tuple(
+            tuple(dict.fromkeys(node_id for node_ids in sets for node_id in node_ids)) for sets in self.replica_sets
+        )
 
     @cached_property
     def votes(self) -> tuple[Votes, ...]:
         """What the replicas of each partition are counted with."""
         return tuple(
             len if len(sets) == 1 and len(sets[0]) == self.n else Joint(self.n, tuple(map(frozenset, sets)))
-            for sets in self.sets
+            for sets in self.replica_sets
         )
 
     @cached_property
-    def _voters(self) -> tuple[Voters, ...]:
+    def _quorums(self) -> tuple[ReplicaQuorum, ...]:
         return tuple(
             (tuple(sorted(node_ids)), votes) for node_ids, votes in zip(self.replica_ids, self.votes, strict=True)
         )
@@ -209,7 +211,9 @@ class Topology(msgspec.Struct, frozen=True, dict=True, omit_defaults=True):
 
     @cached_property
     def _names(self) -> dict[int, str]:
-        return {one.node_id: one.name for one in self.former} | {one.node_id: one.name for one in self.members}
+        return {member.node_id: member.name for member in self.removed} | {
+            member.node_id: member.name for member in self.members
+        }
 
     def name_of(self, node_id: int) -> str:
         """The name of who is, or was, in that slot."""
@@ -225,39 +229,39 @@ class Topology(msgspec.Struct, frozen=True, dict=True, omit_defaults=True):
 
     def votes_of(self, key: bytes) -> Votes:
         """What the replicas of the key are counted with."""
-        return len if self.move is None else self.votes[partition_of(key, self.partitions)]
+        return len if self.change is None else self.votes[partition_of(key, self.partitions)]
 
     def serves(self, epoch: int) -> bool:
         """Whether a request that runs under that epoch is served."""
         return epoch == self.epoch or (self.is_changed and epoch == self.epoch - 1)
 
-    def is_passing(self, node_id: int) -> bool:
+    def is_transient(self, node_id: int) -> bool:
         """Whether that node may be gone soon, and nobody would wait for what it alone has."""
-        return node_id not in self.by_node_id or node_id in self.leaving or node_id not in self.electorate
+        return node_id not in self.by_node_id or node_id in self.leaving or node_id not in self.voters
 
-    def keeps(self, node_id: int, partition: int) -> bool:
+    def holds_partition(self, node_id: int, partition: int) -> bool:
         """Whether that node may be asked about the partition by a request that is served."""
         if node_id in self.replica_ids[partition]:
             return True
-        return self.is_ending and self.move is not None and node_id in self.move.placement[partition]
+        return self.is_ending and self.change is not None and node_id in self.change.placement[partition]
 
     @property
     def is_ending(self) -> bool:
         """Whether the change is decided, one way or the other, and only what was begun before has still to end."""
-        return self.move is not None and self.move.phase in (Phase.SWITCHED, Phase.RETURNING)
+        return self.change is not None and self.change.phase in (ChangePhase.SWITCHED, ChangePhase.RETURNING)
 
     def replicas_of_each(self, keys: Iterable[bytes]) -> list[tuple[int, ...]]:
         """replicas_of() for each of these keys."""
         replica_ids = self.replica_ids
         return [replica_ids[partition] for partition in slices_of(keys, self.partitions)]
 
-    def voters_of_each(self, keys: Iterable[bytes]) -> list[Voters]:
+    def quorum_of_each(self, keys: Iterable[bytes]) -> list[ReplicaQuorum]:
         """Who votes on each of these keys."""
-        voters = self._voters
-        return [voters[partition] for partition in slices_of(keys, self.partitions)]
+        quorums = self._quorums
+        return [quorums[partition] for partition in slices_of(keys, self.partitions)]
 
 
-def form(
+def initial_topology(
     cluster_name: str,
     addresses: Mapping[str, tuple[str, int]],
     zones: Mapping[str, str],
@@ -295,8 +299,8 @@ def cluster_id_of(
     is_of_copies: it is made of copies of another cluster's folders, so it is not that one, though all else were equal.
     """
     listed = ",".join(f"{name}={host}:{port}" for name, (host, port) in sorted(addresses.items()))
-    said = f"{cluster_name}|{listed}|{replicas}|{partitions}{'|of copies' if is_of_copies else ''}"
-    return sha256(said.encode()).hexdigest()[:32]
+    description = f"{cluster_name}|{listed}|{replicas}|{partitions}{'|of copies' if is_of_copies else ''}"
+    return sha256(description.encode()).hexdigest()[:32]
 
 
 encode_topology = msgspec.msgpack.Encoder().encode

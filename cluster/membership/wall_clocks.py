@@ -24,7 +24,7 @@ ROUNDING_MS = 50.0
 """Two samples that differ by no more than this beyond their errors differ by rounding, or by a clock that is slewed."""
 
 
-class Sample(NamedTuple):
+class ClockSample(NamedTuple):
     """One answer of a peer."""
 
     base_ms: float
@@ -33,20 +33,20 @@ class Sample(NamedTuple):
     """By how much that may be wrong: half of the round trip."""
 
 
-class Verdict(Enum):
+class ClockStatus(Enum):
     """What can be said of a member's wall clock."""
 
     RIGHT = "within the allowed offset of a majority of the members, itself included"
     WRONG = "off by more from so many that there can be no such majority"
-    OPEN = "not enough members were heard to tell"
+    UNKNOWN = "not enough members were heard to tell"
 
 
-class Judgement(NamedTuple):
+class ClockAssessment(NamedTuple):
     """What the clocks that were heard say."""
 
-    verdict: Verdict
+    status: ClockStatus
     """Of this node's wall clock."""
-    off_ms: dict[int, float]
+    differing_ms: dict[int, float]
     """By slot, each peer whose wall clock differs from ours by more than is allowed: how far it is ahead of ours."""
     wrong_ms: dict[int, float]
     """The same of each peer whose wall clock is wrong, as that peer finds for itself once it has heard as much: it may
@@ -58,14 +58,14 @@ class WallClocks:
 
     def __init__(self, allowed_offset_ms: float) -> None:
         self.allowed_offset_ms = allowed_offset_ms
-        self._samples: dict[int, deque[Sample]] = {}
+        self._samples: dict[int, deque[ClockSample]] = {}
 
-    def heard(self, node_id: int, wall_ms: int, sent_s: float, received_s: float) -> None:
+    def record_sample(self, node_id: int, wall_ms: int, sent_s: float, received_s: float) -> None:
         """A peer told its wall clock in a reply; when that was asked for, and came, by our monotonic clock.
 
         An answer that was so long on its way that it says nothing about the allowed offset is left out.
         """
-        sample = Sample(wall_ms - (sent_s + received_s) * 500, (received_s - sent_s) * 500)
+        sample = ClockSample(wall_ms - (sent_s + received_s) * 500, (received_s - sent_s) * 500)
         if sample.error_ms > self.allowed_offset_ms / 2:
             return
         samples = self._samples.setdefault(node_id, deque(maxlen=SAMPLES_MAX))
@@ -83,7 +83,7 @@ class WallClocks:
             return None
         return min(samples, key=lambda sample: sample.error_ms).base_ms - own_base_ms
 
-    def judge(self, own_base_ms: float, peers: Iterable[int]) -> Judgement:
+    def assess(self, own_base_ms: float, peers: Iterable[int]) -> ClockAssessment:
         """Whether our wall clock is right, which peers' differ from it by more than is allowed, and which are wrong.
 
         peers: all members but this node. Of two members that differ neither can be right, for no majority agrees.
@@ -97,16 +97,20 @@ class WallClocks:
             if offset_ms is not None:
                 peers_ms[node_id] = offset_ms
                 clocks_ms.append(offset_ms)
-        return Judgement(
-            self._verdict(0.0, clocks_ms, members),
+        return ClockAssessment(
+            self._status(0.0, clocks_ms, members),
             {node_id: ms for node_id, ms in peers_ms.items() if abs(ms) > self.allowed_offset_ms},
-            {node_id: ms for node_id, ms in peers_ms.items() if self._verdict(ms, clocks_ms, members) is Verdict.WRONG},
+            {
+                node_id: ms
+                for node_id, ms in peers_ms.items()
+                if self._status(ms, clocks_ms, members) is ClockStatus.WRONG
+            },
         )
 
-    def _verdict(self, clock_ms: float, clocks_ms: list[float], members: int) -> Verdict:
+    def _status(self, clock_ms: float, clocks_ms: list[float], members: int) -> ClockStatus:
         """Of one of these clocks, all told as how far they are ahead of ours."""
         agreeing = sum(abs(other_ms - clock_ms) <= self.allowed_offset_ms for other_ms in clocks_ms)
         if agreeing >= majority(members):
-            return Verdict.RIGHT
+            return ClockStatus.RIGHT
         differing = len(clocks_ms) - agreeing
-        return Verdict.WRONG if members - differing < majority(members) else Verdict.OPEN
+        return ClockStatus.WRONG if members - differing < majority(members) else ClockStatus.UNKNOWN

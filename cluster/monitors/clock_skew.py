@@ -13,58 +13,58 @@ import structlog
 
 from kvstore.cluster.membership.health import HealthFlag, NodeHealth
 from kvstore.cluster.membership.topology import Topology
-from kvstore.cluster.membership.wall_clocks import Judgement, Verdict, WallClocks
+from kvstore.cluster.membership.wall_clocks import ClockAssessment, ClockStatus, WallClocks
 from kvstore.cluster.runtime.ballot_clock import BallotClock
 from kvstore.cluster.runtime.clock import Clock
 
 log = structlog.get_logger()
 
 
-class WallWatch:
+class ClockSkewMonitor:
     """One node's view of the members' wall clocks, kept up by its heartbeats."""
 
     def __init__(
         self,
         clock: Clock,
         ballots: BallotClock,
-        fitness: NodeHealth,
+        health: NodeHealth,
         topology: Callable[[], Topology],
         own_id: int,
         allowed_offset_s: float,
     ) -> None:
         self._clock = clock
         self._ballots = ballots
-        self._fitness = fitness
+        self._health = health
         self._topology = topology
         self._own_id = own_id
         self._allowed_offset_s = allowed_offset_s
         self._clocks = WallClocks(allowed_offset_s * 1000)
-        self._judgement = Judgement(Verdict.OPEN, {}, {})
-        self._refused: dict[int, str] = {}
+        self._assessment = ClockAssessment(ClockStatus.UNKNOWN, {}, {})
+        self._rejected: dict[int, str] = {}
         self._has_wall_stepped = False
 
-    def heard(self, node_id: int, wall_ms: int, sent_s: float) -> None:
+    def record_sample(self, node_id: int, wall_ms: int, sent_s: float) -> None:
         """A peer has answered the heartbeat that was sent at that moment of the monotonic clock."""
-        self._clocks.heard(node_id, wall_ms, sent_s, self._clock.monotonic_s())
-        self._judge()
+        self._clocks.record_sample(node_id, wall_ms, sent_s, self._clock.monotonic_s())
+        self._assess()
 
-    def look(self) -> None:
+    def check(self) -> None:
         """Looks at this node's own clocks; to be called with every beat."""
-        self._judge()
-        self._follow()
+        self._assess()
+        self._follow_wall_clock()
 
     @property
-    def is_barred(self) -> bool:
+    def is_skewed(self) -> bool:
         """Whether this node's own wall clock is off."""
-        return self._judgement.verdict is Verdict.WRONG
+        return self._assessment.status is ClockStatus.WRONG
 
-    def seen(self, node_id: int) -> HealthFlag:
+    def peer_flags(self, node_id: int) -> HealthFlag:
         """What this node sees against a peer, whatever that says of itself."""
-        return HealthFlag.BAD_CLOCK if node_id in self._refused else HealthFlag(0)
+        return HealthFlag.BAD_CLOCK if node_id in self._rejected else HealthFlag(0)
 
-    def why_refuse(self, node_id: int) -> str | None:
+    def rejection_reason(self, node_id: int) -> str | None:
         """Why nothing is taken from that peer now; None when its clock is right, or nobody can tell."""
-        return self._refused.get(node_id)
+        return self._rejected.get(node_id)
 
     def offsets_s(self) -> dict[int, float]:
         """How far each peer's wall clock is ahead of ours, in seconds, by slot, of those that were heard."""
@@ -72,48 +72,48 @@ class WallWatch:
         offsets = {node_id: self._clocks.offset_ms(node_id, base_ms) for node_id in self._peers()}
         return {node_id: offset_ms / 1000 for node_id, offset_ms in offsets.items() if offset_ms is not None}
 
-    def _judge(self) -> None:
-        was_barred = self.is_barred
-        self._judgement = judgement = self._clocks.judge(self._base_ms(), self._peers())
-        if self.is_barred:
-            reason = self._reason(judgement.off_ms)
-            self._fitness.bar(HealthFlag.BAD_CLOCK, reason)
-            if not was_barred:
+    def _assess(self) -> None:
+        was_skewed = self.is_skewed
+        self._assessment = assessment = self._clocks.assess(self._base_ms(), self._peers())
+        if self.is_skewed:
+            reason = self._describe_own_skew(assessment.differing_ms)
+            self._health.set_flag(HealthFlag.BAD_CLOCK, reason)
+            if not was_skewed:
                 log.error("this node takes no writes: its wall clock is off", reason=reason)
-        elif was_barred:
-            self._fitness.clear(HealthFlag.BAD_CLOCK)
+        elif was_skewed:
+            self._health.clear_flag(HealthFlag.BAD_CLOCK)
             log.warning("this node's wall clock is right again")
-        self._refuse(judgement)
+        self._update_rejected_peers(assessment)
 
-    def _refuse(self, judgement: Judgement) -> None:
-        before = self._refused
+    def _update_rejected_peers(self, assessment: ClockAssessment) -> None:
+        before = self._rejected
         name_of = self._topology().name_of
-        self._refused = {
-            node_id: f"the wall clock of {name_of(node_id)} is off: {_shown(ms)} this node's, and no majority of the "
-            f"members is within {self._allowed_offset_s:g} s of it"
-            for node_id, ms in judgement.wrong_ms.items()
+        self._rejected = {
+            node_id: f"the wall clock of {name_of(node_id)} is off: {_format_offset(ms)} this node's, "
+            f"and no majority of the members is within {self._allowed_offset_s:g} s of it"
+            for node_id, ms in assessment.wrong_ms.items()
         }
-        for node_id in self._refused.keys() - before.keys():
-            log.warning("a peer is refused: its wall clock is off", reason=self._refused[node_id])
-        for node_id in before.keys() - self._refused.keys():
+        for node_id in self._rejected.keys() - before.keys():
+            log.warning("a peer is refused: its wall clock is off", reason=self._rejected[node_id])
+        for node_id in before.keys() - self._rejected.keys():
             log.warning("a peer is no longer refused for its wall clock", peer=name_of(node_id))
 
-    def _follow(self) -> None:
-        is_shared = self._judgement.verdict is Verdict.RIGHT
-        step_s = self._ballots.follow_wall(self._allowed_offset_s, is_shared=is_shared)
-        is_far = abs(step_s) > self._allowed_offset_s
-        if is_far and is_shared:
+    def _follow_wall_clock(self) -> None:
+        majority_agrees = self._assessment.status is ClockStatus.RIGHT
+        step_s = self._ballots.follow_wall(self._allowed_offset_s, is_shared=majority_agrees)
+        is_large_step = abs(step_s) > self._allowed_offset_s
+        if is_large_step and majority_agrees:
             log.warning("the wall clock stepped, and a majority agrees with it; followed", step_s=round(step_s, 3))
-        elif is_far and not self._has_wall_stepped:
+        elif is_large_step and not self._has_wall_stepped:
             log.warning("the wall clock stepped; ballots go on from before", step_s=round(step_s, 3))
-        self._has_wall_stepped = is_far and not is_shared
+        self._has_wall_stepped = is_large_step and not majority_agrees
 
-    def _reason(self, off_ms: dict[int, float]) -> str:
-        names = self._topology().by_node_id
-        said = ", ".join(f"{_shown(-ms)} {names[node_id].name}" for node_id, ms in sorted(off_ms.items()))
-        nobody = " Of two clocks nobody can tell which is right." if len(names) == 2 else ""
+    def _describe_own_skew(self, off_ms: dict[int, float]) -> str:
+        members = self._topology().by_node_id
+        offsets = ", ".join(f"{_format_offset(-ms)} {members[node_id].name}" for node_id, ms in sorted(off_ms.items()))
+        two_node_note = " Of two clocks nobody can tell which is right." if len(members) == 2 else ""
         return (
-            f"this node's wall clock is off: {said}; {self._allowed_offset_s:g} s are allowed.{nobody} "
+            f"this node's wall clock is off: {offsets}; {self._allowed_offset_s:g} s are allowed.{two_node_note} "
             "It takes no writes until its clock is right (look after NTP), and needs no restart then"
         )
 
@@ -121,8 +121,8 @@ class WallWatch:
         return self._clock.wall_ms() - self._clock.monotonic_s() * 1000
 
     def _peers(self) -> Iterable[int]:
-        return (node_id for node_id in self._topology().electorate if node_id != self._own_id)
+        return (node_id for node_id in self._topology().voters if node_id != self._own_id)
 
 
-def _shown(ahead_ms: float) -> str:
+def _format_offset(ahead_ms: float) -> str:
     return f"{abs(ahead_ms) / 1000:.1f} s {'ahead of' if ahead_ms > 0 else 'behind'}"

@@ -9,11 +9,11 @@ from contextlib import suppress
 from msgspec.structs import replace
 
 from kvstore.cluster.coordination.services import NodeServices
-from kvstore.cluster.link.transport import ask
+from kvstore.cluster.link.transport import send_request
 from kvstore.cluster.membership import epochs
 from kvstore.cluster.membership.health import HealthFlag
-from kvstore.cluster.membership.steps import Join, Replace, Step, with_step
-from kvstore.cluster.membership.topology import Member, Phase, Topology
+from kvstore.cluster.membership.steps import Join, MembershipStep, Replace, add_step
+from kvstore.cluster.membership.topology import ChangePhase, Member, Topology
 from kvstore.cluster.model.consistency import majority
 from kvstore.cluster.protocol.rebalancing_messages import Weigh, Weighed
 from kvstore.cluster.rebalancing import readiness
@@ -63,16 +63,16 @@ class Admin:
 
     # -- stage, look, commit -----------------------------------------------------------------------------------
 
-    async def stage(self, step: Step) -> Plan:
+    async def stage(self, step: MembershipStep) -> Plan:
         """Adds the step to those that are staged; nothing else changes. Staging it again does nothing."""
         topology, cell = await self._cell()
         try:
-            await self._begun(topology, with_step(cell.staged, step))
-        except epochs.Impossible as reason:
+            await self._begun(topology, add_step(cell.staged, step))
+        except epochs.InvalidChange as reason:
             others = ", ".join(map(str, cell.staged))
             besides = f". Staged are: {others}; `kvstore cluster abort` drops them" if others else ""
             raise ChangeRefused(f"`{step}` is not staged: {reason}{besides}") from None
-        topology, cell = await self._cell(lambda cell: Cell(with_step(cell.staged, step)))
+        topology, cell = await self._cell(lambda cell: Cell(add_step(cell.staged, step)))
         return (await self._plan(topology, cell.staged))[0]
 
     async def plan(self) -> Plan:
@@ -92,7 +92,7 @@ class Admin:
         if plan_id in (None, plan.id):
             with suppress(EpochEnded):
                 await self._register.change(topology, lambda cell: Cell(following=begun) if cell == staged else cell)
-            move = self._parts.topology().last_move
+            move = self._parts.topology().last_change
             if move is not None and id_of(move.number - 1, move.steps, move.given_up) == plan.id:
                 return plan
             if move is not None and move.number > topology.epoch + 1:
@@ -107,11 +107,11 @@ class Admin:
         while True:
             topology = await self._topology()
             with suppress(EpochEnded):
-                if topology.move is None:
+                if topology.change is None:
                     return topology, await self._register.change(topology, function)
                 await self._register.change(topology)  # it may be over, and others know
                 raise ChangeRefused(
-                    f"A change is under way ({', '.join(topology.move.steps)}), and there is one at a time. Nothing "
+                    f"A change is under way ({', '.join(topology.change.steps)}), and there is one at a time. Nothing "
                     "else was changed; follow it with `kvstore cluster progress`, or abort it"
                 )
 
@@ -121,7 +121,7 @@ class Admin:
 
         def older() -> list[int]:
             alive = filter(parts.context.transport.is_alive, parts.topology().by_node_id)
-            return [node_id for node_id in alive if not parts.context.peer_health.can_move(node_id)]
+            return [node_id for node_id in alive if not parts.context.peer_health.supports_rebalancing(node_id)]
 
         await until(lambda: not older(), SILENCE_S)
         topology = parts.topology()
@@ -134,23 +134,23 @@ class Admin:
             )
         return topology
 
-    async def _plan(self, topology: Topology, steps: Sequence[Step]) -> tuple[Plan, Topology | None]:
+    async def _plan(self, topology: Topology, steps: Sequence[MembershipStep]) -> tuple[Plan, Topology | None]:
         empty = Plan(id_of(topology.epoch, steps), topology.epoch, tuple(map(str, steps)), topology.n, topology.n)
         if not steps:
             return empty, None
         try:
             begun = await self._begun(topology, steps)
-        except epochs.Impossible as reason:
+        except epochs.InvalidChange as reason:
             return replace(empty, refusals=(str(reason),)), None
         dead = self._dead(topology)
-        return plan_of(topology, begun, dead, await self._weigh(topology, begun.moving)), begun
+        return plan_of(topology, begun, dead, await self._weigh(topology, begun.moving_partitions)), begun
 
-    async def _begun(self, topology: Topology, steps: Sequence[Step]) -> Topology:
+    async def _begun(self, topology: Topology, steps: Sequence[MembershipStep]) -> Topology:
         """Raises Impossible."""
         names = {one.name if isinstance(one, Join) else one.new for one in steps if isinstance(one, Join | Replace)}
         awaited = names - topology.by_name.keys()
         await until(lambda: awaited <= {one.name for one in self.candidates()}, CALL_S)
-        return epochs.begun(topology, steps, self.candidates(), self._dead(topology))
+        return epochs.begin_change(topology, steps, self.candidates(), self._dead(topology))
 
     def _dead(self, topology: Topology) -> list[int]:
         return [node_id for node_id in topology.by_node_id if not self._parts.context.transport.is_alive(node_id)]
@@ -161,8 +161,10 @@ class Admin:
         weights = dict[int, Weighed]()
 
         async def weigh(partition: int) -> None:
-            for node_id in context.peer_health.readable(topology.homes[partition]):
-                if isinstance(answer := await ask(context.transport, node_id, Weigh(partition), WEIGH_S), Weighed):
+            for node_id in context.peer_health.readable(topology.owners[partition]):
+                if isinstance(
+                    answer := await send_request(context.transport, node_id, Weigh(partition), WEIGH_S), Weighed
+                ):
                     weights[partition] = answer
                     return
 
@@ -186,14 +188,14 @@ class Admin:
                 return await self._progress(self._parts.topology())
 
     async def _progress(self, topology: Topology) -> Progress:
-        move = topology.last_move
+        move = topology.last_change
         if not topology.epoch:
             raise ChangeUnavailable("This node is no member of a cluster; ask a member")
         if move is None:
             return Progress("none", topology.epoch)
-        reports = {} if topology.move is None else await self._mover.reports(topology)
-        count = move.partitions or len(topology.moving)
-        is_moved = move.phase in (Phase.SWITCHED, Phase.DONE)
+        reports = {} if topology.change is None else await self._mover.reports(topology)
+        count = move.partitions or len(topology.moving_partitions)
+        is_moved = move.phase in (ChangePhase.SWITCHED, ChangePhase.DONE)
         shares = [1.0] * count if is_moved else readiness.shares_done(topology, reports)
         waits = (*readiness.obstacles(topology, reports), *(one.waits for one in reports.values() if one.waits))
         return Progress(
@@ -215,10 +217,10 @@ class Admin:
         is_under_way = False
         while True:
             topology = await self._topology()
-            is_under_way = is_under_way or topology.move is not None
-            move = topology.last_move if is_under_way else None
+            is_under_way = is_under_way or topology.change is not None
+            move = topology.last_change if is_under_way else None
             wanted = Cell()
-            if move is not None and move.phase in (Phase.RETURNING, Phase.ABORTED):
+            if move is not None and move.phase in (ChangePhase.RETURNING, ChangePhase.ABORTED):
                 break
             if move is not None and not move.may_abort:
                 why = "gives up a lost majority" if move.is_forced else "has taken its last step"
@@ -227,7 +229,7 @@ class Admin:
                     "it, stage the opposite then"
                 )
             if move is not None:
-                wanted = Cell(following=epochs.turned_back(topology))
+                wanted = Cell(following=epochs.abort_change(topology))
             with suppress(EpochEnded):
                 await self._register.change(topology, lambda _: wanted)  # noqa: B023 - awaited here
                 break
@@ -252,15 +254,15 @@ class Admin:
             raise ChangeUnavailable(f"Alive, but too slow to answer: {names}. Nothing was changed; try again")
         whole = [node_id for node_id, report in reports.items() if not report.fitness & HealthFlag.RECOVERING]
         voting = [node_id for node_id in whole if reports[node_id].is_voting]
-        can_decide = len(set(voting).intersection(topology.electorate)) >= majority(len(topology.electorate))
-        move = topology.move
+        can_decide = len(set(voting).intersection(topology.voters)) >= majority(len(topology.voters))
+        move = topology.change
         is_stuck = move is not None and move.is_forced and any(one.node_id not in reports for one in move.members)
-        if can_decide and not is_stuck and not epochs.remains(topology, whole):
+        if can_decide and not is_stuck and not epochs.surviving_replicas(topology, whole):
             raise ChangeRefused(
                 "No majority is lost, so nothing has to be forgotten, and nothing was changed. For a member that is "
                 "dead there are `kvstore cluster replace` and `leave`; for a change that waits, `abort`"
             )
-        forced = epochs.forced(topology, reports, whole, voting or whole[:1] or [own], own)
+        forced = epochs.force_change(topology, reports, whole, voting or whole[:1] or [own], own)
         loss = loss_of(topology, forced, whole)
         if not accept:
             return loss

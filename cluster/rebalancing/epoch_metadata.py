@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from kvstore.cluster.membership.peer_history import PEERS
-from kvstore.cluster.membership.topology import Phase, Topology, encode_topology
+from kvstore.cluster.membership.topology import ChangePhase, Topology, encode_topology
 from kvstore.cluster.rebalancing.topology_register import FORGOTTEN
 from kvstore.cluster.recovery.startup_check import RECOVERY
 from kvstore.storage.engine import MEMBERS_CHANGED_METADATA
@@ -27,8 +27,8 @@ def facts_of_admission(topology: Topology, node_id: int) -> dict[str, bytes]:
     Unless it is just being admitted, it may have voted there with another folder. It can't leave that to the others to
     notice, as a first member can: those that joined while it was away have never heard of it.
     """
-    move = topology.move
-    is_new = move is not None and move.phase is Phase.ADMITTING and node_id in move.joining
+    move = topology.change
+    is_new = move is not None and move.phase is ChangePhase.ADMITTING and node_id in move.joining
     facts = facts_of(topology, node_id) | {PEERS: b""}
     if is_new:  # what it forgot in an earlier slot is of no concern to this one
         return facts | {RECOVERY: b"", FORGOTTEN: b""}

@@ -10,7 +10,7 @@ import msgspec
 import structlog
 
 from kvstore.cluster.coordination.services import NodeServices
-from kvstore.cluster.monitors.disk import Reclaiming
+from kvstore.cluster.monitors.disk import SpaceReclaimer
 from kvstore.cluster.protocol.messages import PeerReply, Respond, Unhealthy
 from kvstore.cluster.protocol.rebalancing_messages import (
     Done,
@@ -46,46 +46,48 @@ class Holdings:
     def __init__(self, parts: NodeServices, pace: Pace) -> None:
         self._parts = parts
         self._pace = pace
-        self._reclaiming = Reclaiming(parts.engine, parts.commits, parts.tasks)
+        self._reclaiming = SpaceReclaimer(parts.engine, parts.commits, parts.tasks)
         self._dropped = int(parts.engine.metadata.get(DROPPED, b"0"))
 
     async def answer(self, request: StreamRequest, respond: Respond, token: int) -> None:
         """Tells only what it can vouch for, from before it begins to read until it is through."""
-        relearning = self._parts.replica.relearning
+        relearning = self._parts.replica.restorer
         reason = self._why_not(request.partition)
-        whole_before = relearning.made_whole
+        whole_before = relearning.repaired_count
         try:
             reply = await self._reply(request) if reason is None else Unhealthy(reason)
         except StorageError as error:
             reply = Unhealthy(str(error))
-        reason = "a record was damaged" if relearning.made_whole != whole_before else self._why_not(request.partition)
+        reason = (
+            "a record was damaged" if relearning.repaired_count != whole_before else self._why_not(request.partition)
+        )
         respond(token, reply if reason is None else Unhealthy(reason))
 
     def _why_not(self, partition: int) -> str | None:
         parts = self._parts
-        if any(parts.trees.partition_of(key) == partition for key in parts.replica.states.damaged):
+        if any(parts.trees.partition_of(key) == partition for key in parts.replica.states.corrupt):
             return "a record is damaged"
-        return parts.no_replica_reason(partition) or parts.health.why_not(partition, reads=True)
+        return parts.no_replica_reason(partition) or parts.health.partition_rejection(partition, is_read=True)
 
     async def _reply(self, request: StreamRequest) -> PeerReply:
         parts = self._parts
         partition = request.partition
-        places = parts.trees.places_of(partition)
+        places = parts.trees.partition_bounds(partition)
         marks = parts.watermarks
         whole = parts.replica.partitions
         match request:
             case Survey(after=after, limit=limit):
-                await whole.caught_up()
+                await whole.drain()
                 page = await parts.engine.rows(*places, after, min(max(limit, 1), PAGE_ROWS_MAX))
-                floor = marks.floors.get(partition, NONE)
+                floor = marks.gc_watermarks.get(partition, NONE)
                 promise = marks.promises.get(partition, NONE)
                 return Surveyed(page.rows, page.complete, floor, promise)
             case Fetch():
                 encoded = msgspec.msgpack.encode(await self._load(request))
                 return Fetched(encoded, crc32(encoded))
             case RaiseMarks(floor=floor, promise=promise):
-                if floor > marks.floors.get(partition, NONE):
-                    whole.raise_floor(partition, floor)
+                if floor > marks.gc_watermarks.get(partition, NONE):
+                    whole.raise_watermark(partition, floor)
                 if promise > marks.promises.get(partition, NONE):
                     whole.raise_promise(partition, promise)
                 await parts.commits.wait(parts.commits.ticket)
@@ -116,19 +118,23 @@ class Holdings:
         """
         parts = self._parts
         topology = self._parts.topology()
-        await parts.replica.partitions.caught_up()
-        gone = [partition for partition in range(topology.partitions) if not topology.keeps(parts.node_id, partition)]
+        await parts.replica.partitions.drain()
+        gone = [
+            partition
+            for partition in range(topology.partitions)
+            if not topology.holds_partition(parts.node_id, partition)
+        ]
         for partition in gone:
             await self._drop(partition)
-        if topology.move is None:  # it holds writes up, and a change may fill the room again
+        if topology.change is None:  # it holds writes up, and a change may fill the room again
             if self._dropped > PACK_SHARE * (topology.partitions - len(gone)):
                 await self._pack()
-            self._reclaiming.begin()
+            self._reclaiming.start()
 
     async def _drop(self, partition: int) -> None:
         replica = self._parts.replica
         dropped = self._dropped + 1
-        replica.gates.void(partition)
+        replica.barriers.invalidate(partition)
         while True:
             try:
                 if not (rows := await replica.partitions.drop(partition, self._pace.begin())):

@@ -7,8 +7,8 @@ from collections.abc import Collection, Iterator, Mapping
 from hashlib import sha256
 from itertools import zip_longest
 
-from kvstore.cluster.membership.epochs import remains
-from kvstore.cluster.membership.topology import Move, Topology
+from kvstore.cluster.membership.epochs import surviving_replicas
+from kvstore.cluster.membership.topology import MembershipChange, Topology
 from kvstore.cluster.model.consistency import majority
 from kvstore.cluster.model.keys import TOKENS_KEY
 from kvstore.cluster.protocol.rebalancing_messages import Weighed
@@ -23,11 +23,11 @@ def id_of(*decisive: object) -> str:
 
 def plan_of(before: Topology, begun: Topology, dead: Collection[int], weights: Mapping[int, Weighed]) -> Plan:
     """begun: the change's first epoch. dead: the members that don't answer. weights: of the partitions that move."""
-    move = begun.move
+    move = begun.change
     assert move is not None
     transfers = tuple(_transfers(begun, move, weights))
     copied = [transfer for transfer in transfers if transfer.target is not None]
-    spare = min(_spare(node_ids, dead) for node_ids in (*begun.homes, *move.placement))
+    spare = min(_spare(node_ids, dead) for node_ids in (*begun.owners, *move.placement))
     return Plan(
         id_of(before.epoch, move.steps, move.given_up),
         before.epoch,
@@ -36,7 +36,7 @@ def plan_of(before: Topology, begun: Topology, dead: Collection[int], weights: M
         n_after=len(move.placement[0]),
         members=tuple(_shares(begun, move, dead)),
         transfers=transfers,
-        partitions=len(begun.moving),
+        partitions=len(begun.moving_partitions),
         keys=sum(transfer.keys for transfer in copied),
         bytes=sum(transfer.bytes for transfer in copied),
         may_fail=max(spare, 0),
@@ -50,9 +50,9 @@ def _spare(node_ids: Collection[int], dead: Collection[int]) -> int:
     return sum(node_id not in dead for node_id in node_ids) - majority(len(node_ids))
 
 
-def _shares(begun: Topology, move: Move, dead: Collection[int]) -> Iterator[Share]:
+def _shares(begun: Topology, move: MembershipChange, dead: Collection[int]) -> Iterator[Share]:
     before, after = (
-        Counter(node_id for node_ids in sets for node_id in node_ids) for sets in (begun.homes, move.placement)
+        Counter(node_id for node_ids in sets for node_id in node_ids) for sets in (begun.owners, move.placement)
     )
     for node_id, member in (begun.by_node_id | {member.node_id: member for member in move.members}).items():
         yield Share(
@@ -65,10 +65,10 @@ def _shares(begun: Topology, move: Move, dead: Collection[int]) -> Iterator[Shar
         )
 
 
-def _transfers(begun: Topology, move: Move, weights: Mapping[int, Weighed]) -> Iterator[Transfer]:
+def _transfers(begun: Topology, move: MembershipChange, weights: Mapping[int, Weighed]) -> Iterator[Transfer]:
     ways: defaultdict[tuple[str, str], list[int]] = defaultdict(list)
-    for partition in begun.moving:
-        old = set(begun.homes[partition])
+    for partition in begun.moving_partitions:
+        old = set(begun.owners[partition])
         new = set(move.placement[partition])
         for way in zip_longest(begun.names(old - new), begun.names(new - old), fillvalue=""):
             ways[way].append(partition)
@@ -79,27 +79,32 @@ def _transfers(begun: Topology, move: Move, weights: Mapping[int, Weighed]) -> I
         yield Transfer(source or None, target or None, tuple(partitions), keys, size)
 
 
-def _refusals(begun: Topology, move: Move, dead: Collection[int]) -> Iterator[str]:
+def _refusals(begun: Topology, move: MembershipChange, dead: Collection[int]) -> Iterator[str]:
     def absent(sets: list[tuple[int, ...]]) -> str:
         return ", ".join(begun.names({node_id for node_ids in sets for node_id in node_ids if node_id in dead}))
 
-    if lost := [begun.homes[one] for one in begun.moving if _spare(begun.homes[one], dead) < 0]:
+    if lost := [begun.owners[one] for one in begun.moving_partitions if _spare(begun.owners[one], dead) < 0]:
         yield (
             f"{len(lost)} partitions that would move have no majority without {absent(lost)}, where the last copy of "
             "acknowledged writes may be; bring back who is away, or see `kvstore cluster recover`"
         )
-    coming = [*(move.placement[one] for one in begun.moving), tuple(member.node_id for member in move.members)]
+    coming = [
+        *(move.placement[one] for one in begun.moving_partitions),
+        tuple(member.node_id for member in move.members),
+    ]
     if short := [node_ids for node_ids in coming if _spare(node_ids, dead) < 0]:
         yield f"there would be no majority without {absent(short)}; bring back who is away, or stage that it leaves"
 
 
-def _of_the_absent(before: Topology, begun: Topology, move: Move, dead: Collection[int]) -> Iterator[str]:
+def _of_the_absent(before: Topology, begun: Topology, move: MembershipChange, dead: Collection[int]) -> Iterator[str]:
     for name in begun.names(move.given_up):
         yield (
             f"{name} does not answer, and is given up for dead: weak and eventual writes that it alone has "
             "acknowledged, and had not handed on, are lost. Strong writes are not"
         )
-    touched = {node_id for one in begun.moving for node_id in set(begun.homes[one]) ^ set(move.placement[one])}
+    touched = {
+        node_id for one in begun.moving_partitions for node_id in set(begun.owners[one]) ^ set(move.placement[one])
+    }
     for name in begun.names(touched.intersection(dead).difference(move.given_up)):
         yield f"{name} does not answer, and gains or gives up partitions: the change waits until it is back"
     for member in before.members:
@@ -107,7 +112,7 @@ def _of_the_absent(before: Topology, begun: Topology, move: Move, dead: Collecti
             yield f"{member.name} is called at {peer} from the commit on, also after an abort: give it that --peer"
 
 
-def _of_the_shape(before: Topology, move: Move) -> Iterator[str]:
+def _of_the_shape(before: Topology, move: MembershipChange) -> Iterator[str]:
     n = len(move.placement[0])
     zones = {member.node_id: member.zone for member in move.members}
     if n < move.replicas:
@@ -126,10 +131,10 @@ def _of_the_shape(before: Topology, move: Move) -> Iterator[str]:
 
 def loss_of(before: Topology, forced: Topology, whole: Collection[int]) -> Loss:
     """What is forgotten on the way from the one to the other. whole: the members that answer and remember."""
-    move = forced.move
-    left = remains(before, whole)
+    move = forced.change
+    left = surviving_replicas(before, whole)
     assert move is not None
-    lost = tuple(one for one, node_ids in left.items() if not set(node_ids).intersection(before.homes[one]))
+    lost = tuple(one for one, node_ids in left.items() if not set(node_ids).intersection(before.owners[one]))
     behind = tuple(one for one in left if one not in lost)
     forgotten = before.names(move.given_up)
     warnings = []

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 
-from kvstore.cluster.membership.health import WORDS, HealthFlag
-from kvstore.cluster.membership.topology import Move, Phase, Topology
+from kvstore.cluster.membership.health import FLAG_DESCRIPTIONS, HealthFlag
+from kvstore.cluster.membership.topology import ChangePhase, MembershipChange, Topology
 from kvstore.cluster.model.consistency import majority
 from kvstore.cluster.protocol.rebalancing_messages import Reported
 
@@ -15,7 +15,7 @@ Reports = Mapping[int, Reported]
 
 def shares_done(topology: Topology, reports: Reports) -> list[float]:
     """How much is streamed of each partition that moves."""
-    shares = dict.fromkeys(topology.moving, 0.0)
+    shares = dict.fromkeys(topology.moving_partitions, 0.0)
     for report in reports.values():
         for partition, share in report.shares.items():
             shares[partition] = max(share, shares[partition])
@@ -27,11 +27,11 @@ def is_streamed(topology: Topology, reports: Reports) -> bool:
     return all(share == 1.0 for share in shares_done(topology, reports))
 
 
-def gaining(topology: Topology, move: Move) -> set[int]:
+def gaining(topology: Topology, move: MembershipChange) -> set[int]:
     """Who is to get a partition that it has not."""
     return {
         node_id
-        for old, new in zip(topology.homes, move.placement, strict=True)
+        for old, new in zip(topology.owners, move.placement, strict=True)
         for node_id in new
         if node_id not in old
     }
@@ -39,14 +39,14 @@ def gaining(topology: Topology, move: Move) -> set[int]:
 
 def obstacles(topology: Topology, reports: Reports) -> Iterator[str]:
     """What stands against the next epoch, in words, beside a stream that is not through."""
-    move = topology.move
+    move = topology.change
     if move is None:
         return
-    for node_ids in dict.fromkeys((move.electorate, tuple(member.node_id for member in move.members))):
+    for node_ids in dict.fromkeys((move.voters, tuple(member.node_id for member in move.members))):
         if len(reports.keys() & node_ids) < majority(len(node_ids)):
             yield f"a majority of {', '.join(topology.names(node_ids))}"
-    forgetful = [node_id for node_id in move.electorate if node_id in reports and not reports[node_id].is_voting]
-    if len(move.electorate) - len(forgetful) < majority(len(move.electorate)):
+    forgetful = [node_id for node_id in move.voters if node_id in reports and not reports[node_id].is_voting]
+    if len(move.voters) - len(forgetful) < majority(len(move.voters)):
         yield f"{', '.join(topology.names(forgetful))}: votes were lost; if that lasts, see `kvstore cluster recover`"
     if topology.is_ending:
         return
@@ -60,15 +60,15 @@ def obstacles(topology: Topology, reports: Reports) -> Iterator[str]:
             yield f"{name}: it does not answer at {topology.by_node_id[node_id].peer}; if it stays away, {way_out}"
         elif node_id in arriving and (reason := _why_not_ready(topology, report, reports)) is not None:
             yield f"{name}: {reason}"
-        elif node_id in leaving and report.owes and move.phase is Phase.STREAMING:
+        elif node_id in leaving and report.owes and move.phase is ChangePhase.STREAMING:
             yield f"{name}: it hands on {report.owes} weak writes that it keeps for others"
 
 
 def _why_not_ready(topology: Topology, report: Reported, reports: Reports) -> str | None:
     """Why a member can't take partitions now."""
     if report.fitness:
-        return "; ".join(WORDS[bar] for bar in HealthFlag(report.fitness))
-    if topology.move is None or topology.move.phase is not Phase.ADMITTING:
+        return "; ".join(FLAG_DESCRIPTIONS[bar] for bar in HealthFlag(report.fitness))
+    if topology.change is None or topology.change.phase is not ChangePhase.ADMITTING:
         return None
     if not report.is_tidy:
         return "it makes sure that nothing is left in its folder of partitions that it does not hold"

@@ -14,8 +14,8 @@ from kvstore.cluster.coordination.hints import HintedHandoff
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.coordination.writing.displaced_writes import DisplacedWrites
 from kvstore.cluster.link.transport import broadcast
-from kvstore.cluster.membership.epochs import advanced
-from kvstore.cluster.membership.topology import Phase, Topology
+from kvstore.cluster.membership.epochs import advance_change
+from kvstore.cluster.membership.topology import ChangePhase, Topology
 from kvstore.cluster.protocol.messages import Respond, Unhealthy
 from kvstore.cluster.protocol.rebalancing_messages import Report, Reported
 from kvstore.cluster.rebalancing import readiness
@@ -71,14 +71,14 @@ class Mover:
     def entered(self) -> None:
         """Ends its work of the last epoch, if there was any, and begins that of this one."""
         parts = self._parts
-        move = self._parts.topology().move
+        move = self._parts.topology().change
         if self._streaming is not None:
             self._streaming.cancel()
         self._entered_s = self._now_s()
         self._stream = None
         self._debts = None
         self._pace.share = 1 / SHARING
-        if move is not None and move.phase is Phase.STREAMING:
+        if move is not None and move.phase is ChangePhase.STREAMING:
             self._pace.share = 1 / min(len(readiness.gaining(parts.topology(), move)) or SHARING, SHARING)
             self._stream = Stream(parts, self._pace)
             self._streaming = parts.tasks.spawn(self._stream.run(), "stream partitions")
@@ -90,8 +90,8 @@ class Mover:
         topology = self._parts.topology()
         if self._shedding is not None:
             self._shedding.cancel()
-        has_handed_on = any(one.node_id == parts.node_id and not one.is_given_up for one in topology.former)
-        is_given_up = topology.move is not None and parts.node_id in topology.move.given_up
+        has_handed_on = any(one.node_id == parts.node_id and not one.is_given_up for one in topology.removed)
+        is_given_up = topology.change is not None and parts.node_id in topology.change.given_up
         sheds = topology.is_changed and (has_handed_on or parts.node_id in topology.by_node_id) and not is_given_up
         self._shedding = parts.tasks.spawn(self.holdings.shed(), "drop what has moved") if sheds else None
 
@@ -111,7 +111,7 @@ class Mover:
         stream = self._stream
         is_quiet = all(conversation.epoch >= topology.epoch for conversation in parts.context.deadlines)
         return Reported(
-            fitness=parts.health.bars,
+            fitness=parts.health.flags,
             is_voting=not self._register.is_forgotten,
             is_tidy=self._shedding is None or self._shedding.done(),
             is_quiet=is_quiet and not self._are_watches_behind(),
@@ -143,9 +143,9 @@ class Mover:
         register = self._register
         was_open = False
         while True:
-            await asyncio.sleep(LOOK_S if parts.topology().move or register.is_forgotten else IDLE_LOOK_S)
+            await asyncio.sleep(LOOK_S if parts.topology().change or register.is_forgotten else IDLE_LOOK_S)
             topology = parts.topology()
-            if parts.health.why_no_writes(needs_room=False) is not None:
+            if parts.health.write_rejection(needs_space=False) is not None:
                 continue
             with suppress(EpochEnded, ChangeError):
                 if register.is_forgotten:
@@ -153,15 +153,15 @@ class Mover:
                 if was_open and register.is_open:  # whoever proposed it has died
                     await register.change(topology)
                 if (
-                    topology.move is not None
-                    and parts.context.peer_health.primary_of(topology.electorate) == parts.node_id
+                    topology.change is not None
+                    and parts.context.peer_health.primary_of(topology.voters) == parts.node_id
                 ):
                     await self._step(topology)
             was_open = register.is_open
 
     async def _step(self, topology: Topology) -> None:
         reports = await self.reports(topology)
-        if topology.move is not None and topology.move.phase is Phase.STREAMING:
+        if topology.change is not None and topology.change.phase is ChangePhase.STREAMING:
             if not readiness.is_streamed(topology, reports):
                 return
             reports = await self.reports(topology, Report(is_streamed=True))
@@ -170,12 +170,12 @@ class Mover:
             return
         keys = sum(one.keys for one in reports.values())
         size = sum(one.bytes for one in reports.values())
-        await self._register.change(topology, lambda _: Cell(following=advanced(topology, keys, size)))
+        await self._register.change(topology, lambda _: Cell(following=advance_change(topology, keys, size)))
 
     async def reports(self, topology: Topology, request: Report | None = None) -> Reports:
         """Of all members that answer in that epoch. Raises EpochEnded."""
         context = self._parts.context
-        node_ids = list(filter(context.peer_health.can_move, topology.by_node_id))
+        node_ids = list(filter(context.peer_health.supports_rebalancing, topology.by_node_id))
         answers = await broadcast(context.transport, dict.fromkeys(node_ids, request or Report()), ANSWER_S)
         if self._parts.topology() is not topology:
             raise EpochEnded

@@ -46,7 +46,7 @@ from kvstore.cluster.protocol.rebalancing_messages import Done, Fetch, Fetched, 
 from kvstore.cluster.rebalancing.partition_source import size_of
 from kvstore.cluster.rebalancing.throttle import Pace
 from kvstore.cluster.recovery.plan import end_of
-from kvstore.cluster.replica.hash_trees import Place, place_of
+from kvstore.cluster.replica.hash_trees import RowPosition, position_of
 from kvstore.cluster.runtime.tasks import settle
 from kvstore.cluster.runtime.workers import work_on_all
 from kvstore.storage.ballot import NONE
@@ -70,7 +70,7 @@ class Streamed(msgspec.Struct):
 
     epoch: int
     done: set[int] = set()
-    reached: dict[int, Place] = {}
+    reached: dict[int, RowPosition] = {}
     keys: int = 0
     bytes: int = 0
 
@@ -100,14 +100,14 @@ class Stream:
         """How much is done of each partition that it has begun: keys lie evenly in the key space."""
         shares = dict.fromkeys(self.streamed.done, 1.0)
         for partition, (place, _) in self.streamed.reached.items():
-            first, behind = self._parts.trees.places_of(partition)
+            first, behind = self._parts.trees.partition_bounds(partition)
             shares[partition] = (place - first) / (behind - first)
         return shares
 
     async def run(self) -> None:
         """Streams the partitions that are this node's to stream, until it is cancelled."""
         while True:
-            for partition in self._topology.moving:
+            for partition in self._topology.moving_partitions:
                 try:
                     while partition not in self.streamed.done and self._is_mine(partition):
                         await self._page(partition)
@@ -119,13 +119,13 @@ class Stream:
 
     def _is_mine(self, partition: int) -> bool:
         """One who gains it does it, so that values travel once."""
-        old, new = self._topology.sets[partition]
+        old, new = self._topology.replica_sets[partition]
         gaining = [node_id for node_id in new if node_id not in old]
         streaming = gaining[partition % len(gaining)] if gaining else self._roster.primary_of(new)
-        return streaming == self._parts.node_id and self._roster.is_writable(self._parts.node_id, needs_room=False)
+        return streaming == self._parts.node_id and self._roster.is_writable(self._parts.node_id, needs_space=False)
 
     async def _page(self, partition: int) -> None:
-        old, new = self._topology.sets[partition]
+        old, new = self._topology.replica_sets[partition]
         surveys = await self._survey(partition)
         end = end_of(surveys.values())
         rows = {node_id: _rows_up_to(survey.rows, end) for node_id, survey in surveys.items()}
@@ -160,8 +160,8 @@ class Stream:
 
     def suffice(self, partition: int, node_ids: Collection[int]) -> bool:
         """Whether these are both majorities, with all who gain the partition, and all the living who give it up."""
-        (old, new) = map(set, self._topology.sets[partition])
-        move = self._topology.move
+        (old, new) = map(set, self._topology.replica_sets[partition])
+        move = self._topology.change
         assert move is not None
         are_majorities = all(len(one.intersection(node_ids)) >= majority(len(one)) for one in (old, new))
         return are_majorities and (old ^ new).difference(move.given_up).issubset(node_ids)
@@ -261,6 +261,6 @@ def _covers(there: RowSummary | None, row: RowSummary) -> bool:
     )
 
 
-def _rows_up_to(rows: list[RowSummary], end: Place | None) -> Rows:
-    count = len(rows) if end is None else bisect_right(rows, end, key=place_of)
+def _rows_up_to(rows: list[RowSummary], end: RowPosition | None) -> Rows:
+    count = len(rows) if end is None else bisect_right(rows, end, key=position_of)
     return {row.key: row for row in rows[:count]}

@@ -17,8 +17,8 @@ import msgspec
 
 from kvstore.cluster.coordination.driver import ProtocolContext, ProtocolDriver
 from kvstore.cluster.coordination.services import NodeServices
-from kvstore.cluster.link.connections import LOST_UNSENT, OnAnswer
-from kvstore.cluster.membership.steps import Step
+from kvstore.cluster.link.connections import NOT_SENT, OnReply
+from kvstore.cluster.membership.steps import MembershipStep
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.changes import SETTLE, Compute, Settle
 from kvstore.cluster.model.consistency import majority
@@ -51,7 +51,7 @@ DECIDE_S = 4.0
 class Cell(msgspec.Struct, frozen=True):
     """What the electorate of one epoch has agreed on."""
 
-    staged: tuple[Step, ...] = ()
+    staged: tuple[MembershipStep, ...] = ()
     following: Topology | None = None
 
 
@@ -115,7 +115,7 @@ class TopologyRegister:
             return "it is in another epoch"
         if self.is_forgotten:
             return "it lost its memory, and has not learned its votes anew"
-        return self._parts.health.why_no_writes(needs_room=False)
+        return self._parts.health.write_rejection(needs_space=False)
 
     def _keep(self, state: ReplicaState) -> None:
         self._epoch = self._parts.topology().epoch
@@ -130,7 +130,7 @@ class TopologyRegister:
 
         Raises EpochEnded where it holds a topology, ChangeUnavailable or ChangeUnknown.
         """
-        if (reason := self._parts.health.why_no_writes(needs_room=False)) is not None:
+        if (reason := self._parts.health.write_rejection(needs_space=False)) is not None:
             raise ChangeUnavailable(f"This node can't propose anything: {reason}. Nothing was changed; ask another")
 
         def applied(value: bytes | None, _: int) -> bytes | None:
@@ -138,7 +138,7 @@ class TopologyRegister:
             after = self.changed(before, function)
             return None if after == before else _encode(after)
 
-        node_ids = topology.electorate
+        node_ids = topology.voters
         was_sent = False
         deadline_s = self._context.clock.monotonic_s() + DECIDE_S
         while self._context.clock.monotonic_s() < deadline_s:
@@ -206,11 +206,11 @@ class TopologyRegister:
         topology = self._parts.topology()
         own = self._parts.node_id
         roster = self._context.peer_health
-        size = len(topology.electorate)
-        others = tuple(node_id for node_id in topology.electorate if node_id != own)
-        needed = size - majority(size) + 1 if own in topology.electorate else majority(size)
+        size = len(topology.voters)
+        others = tuple(node_id for node_id in topology.voters if node_id != own)
+        needed = size - majority(size) + 1 if own in topology.voters else majority(size)
         if others:
-            if sum(map(roster.can_move, roster.writable(others, needs_room=False))) < needed:
+            if sum(map(roster.supports_rebalancing, roster.writable(others, needs_space=False))) < needed:
                 return
             proposer = self._proposer(topology, SETTLE, needed, above_all())
             end = await self._run(topology, proposer, others, self._context.clock.monotonic_s() + DECIDE_S)
@@ -228,15 +228,15 @@ class _ToCells:
     def __init__(self, context: ProtocolContext) -> None:
         self._context = context
 
-    def send(self, node_id: int, request: Request, on_answer: OnAnswer) -> None:
+    def send(self, node_id: int, request: Request, on_answer: OnReply) -> None:
         assert isinstance(request, Read | Prepare | Accept), "a proposer asks for nothing else"
         if self.is_alive(node_id):
             self._context.transport.send(node_id, OnTopology(request), on_answer)
         else:
-            asyncio.get_running_loop().call_soon(on_answer, node_id, LOST_UNSENT)
+            asyncio.get_running_loop().call_soon(on_answer, node_id, NOT_SENT)
 
     def is_alive(self, node_id: int) -> bool:
-        return self._context.peer_health.can_move(node_id)
+        return self._context.peer_health.supports_rebalancing(node_id)
 
 
 def _key_of(topology: Topology) -> bytes:

@@ -26,7 +26,7 @@ from kvstore.cluster.protocol.repair_messages import Inventoried, Inventory, Pro
 from kvstore.cluster.recovery.plan import compare, copies_of, end_of
 from kvstore.cluster.recovery.rounds import Rounds
 from kvstore.cluster.recovery.startup_check import RECOVERY, UNVERIFIED_FROM
-from kvstore.cluster.replica.hash_trees import Place, place_of
+from kvstore.cluster.replica.hash_trees import RowPosition, position_of
 from kvstore.cluster.runtime.workers import work_on_all
 from kvstore.storage.ballot import NONE
 from kvstore.storage.engine import LOG_TRUNCATED_METADATA, RowSummary, StorageError
@@ -76,7 +76,7 @@ class Recovery:
         self._engine = parts.engine
         self._commits = parts.commits
         self._partitions = parts.replica.partitions
-        self._relearning = parts.replica.relearning
+        self._relearning = parts.replica.restorer
         self._marks = parts.watermarks
         self._trees = parts.trees
         self._fitness = parts.health
@@ -121,9 +121,9 @@ class Recovery:
     def _bar_all(self) -> None:
         topology = self._topology()
         self._fitness.recovering = {
-            one for one in range(topology.partitions) if topology.keeps(self._parts.node_id, one)
+            one for one in range(topology.partitions) if topology.holds_partition(self._parts.node_id, one)
         }
-        self._fitness.bar(HealthFlag.RECOVERING, self._words())
+        self._fitness.set_flag(HealthFlag.RECOVERING, self._words())
 
     def _words(self) -> str:
         done = ""
@@ -158,13 +158,13 @@ class Recovery:
             self._is_running = False
         told = "this node has recovered and takes part again; weak writes that only the lost folder had are lost"
         log.warning(told, **asdict(self.progress))
-        self._fitness.clear(HealthFlag.RECOVERING)
+        self._fitness.clear_flag(HealthFlag.RECOVERING)
         self._on_done()
 
     async def _report(self) -> None:
         beats = 0
         while True:
-            self._fitness.bar(HealthFlag.RECOVERING, self._words())
+            self._fitness.set_flag(HealthFlag.RECOVERING, self._words())
             beats += 1
             if beats % int(REPORT_S) == 0:
                 log.warning("recovering", state=self._words())
@@ -173,7 +173,7 @@ class Recovery:
     async def _work_on(self, partition: int) -> None:
         """Until the partition is recovered, unless all begins anew."""
         while not self._must_begin_anew and not await self._recovered(partition):
-            self._fitness.bar(HealthFlag.RECOVERING, self._words())
+            self._fitness.set_flag(HealthFlag.RECOVERING, self._words())
             await asyncio.sleep(RETRY_S)
         self._waits.pop(partition, None)
         if not self._must_begin_anew:
@@ -204,13 +204,13 @@ class Recovery:
             return
         ballot = await self._choose_ballot(partition, others)
         witnesses, floor = await self._raise_promises(partition, ballot, others)
-        after: Place | None = None
+        after: RowPosition | None = None
         while True:
             after = await self._stretch(partition, witnesses, floor, ballot, after)
             if after is None:
                 break
         if floor != NONE:
-            self._commits.set_metadata(*self._marks.raise_floor(partition, floor))
+            self._commits.set_metadata(*self._marks.raise_watermark(partition, floor))
         await self._commits.wait(self._partitions.raise_promise(partition, ballot))
 
     async def _choose_ballot(self, partition: int, others: tuple[int, ...]) -> int:
@@ -232,12 +232,12 @@ class Recovery:
         granted = {node_id: a for node_id, a in zip(heard, answers, strict=True) if isinstance(a, PromiseRaised)}
         if not self._rounds.suffice(partition)(granted):
             raise _NotNow(self._silent(others, granted, "for the promises of"))
-        floor = max((*(answer.floor for answer in granted.values()), self._marks.floors.get(partition, NONE)))
+        floor = max((*(answer.floor for answer in granted.values()), self._marks.gc_watermarks.get(partition, NONE)))
         return list(granted), floor
 
     async def _stretch(
-        self, partition: int, witnesses: list[int], floor: int, ballot: int, after: Place | None
-    ) -> Place | None:
+        self, partition: int, witnesses: list[int], floor: int, ballot: int, after: RowPosition | None
+    ) -> RowPosition | None:
         """Recovers the keys behind `after` that one page of each witness covers; where that ends, None at the end."""
         request = Inventory(partition, after, PAGE_ROWS)
         answers = await asyncio.gather(*(self._rounds.ask(node_id, request) for node_id in witnesses))
@@ -264,17 +264,17 @@ class Recovery:
         self.progress.keys_kept += len(findings.kept)
         return end
 
-    async def _own_rows(self, partition: int, after: Place | None, end: Place | None) -> list[RowSummary]:
+    async def _own_rows(self, partition: int, after: RowPosition | None, end: RowPosition | None) -> list[RowSummary]:
         """This replica's rows behind `after`, up to `end` at least."""
         await self._commits.wait(self._commits.ticket)
-        first, behind = self._trees.places_of(partition)
+        first, behind = self._trees.partition_bounds(partition)
         rows: list[RowSummary] = []
         while True:
             page = await self._engine.rows(first, behind, after, PAGE_ROWS)
             rows += page.rows
-            if page.complete or not page.rows or (end is not None and place_of(page.rows[-1]) >= end):
+            if page.complete or not page.rows or (end is not None and position_of(page.rows[-1]) >= end):
                 return rows
-            after = place_of(page.rows[-1])
+            after = position_of(page.rows[-1])
 
     async def _fetch(self, key: bytes, ballot: int, witnesses: list[int]) -> Record | None:
         """The record of that ballot from one of the witnesses; None when none has it any more."""
@@ -318,7 +318,7 @@ class Witness:
         """Answers a replica that recovers."""
         parts = self._parts
         partition = request.partition
-        reason = parts.no_replica_reason(partition) or parts.health.why_not(partition, reads=False)
+        reason = parts.no_replica_reason(partition) or parts.health.partition_rejection(partition, is_read=False)
         if reason is not None:
             respond(token, Unhealthy(reason))
         elif isinstance(request, Inventory):
@@ -327,7 +327,7 @@ class Witness:
             respond(token, Unhealthy("a ballot lies more than a year ahead; the clock of its node is wrong"))
         else:
             ticket = parts.replica.partitions.raise_promise(partition, request.ballot)
-            floor = parts.watermarks.floors.get(partition, NONE)
+            floor = parts.watermarks.gc_watermarks.get(partition, NONE)
             parts.commits.on_durable(ticket, partial(respond, token, PromiseRaised(floor)))
 
     async def _list(self, inventory: Inventory, respond: Respond, token: int) -> None:
@@ -335,7 +335,7 @@ class Witness:
         limit = min(max(inventory.limit, 1), PAGE_ROWS_MAX)
         try:
             await parts.commits.wait(parts.commits.ticket)
-            page = await parts.engine.rows(*parts.trees.places_of(inventory.partition), inventory.after, limit)
+            page = await parts.engine.rows(*parts.trees.partition_bounds(inventory.partition), inventory.after, limit)
         except StorageError as error:
             log.error("rows can't be listed for a replica that recovers", error=str(error))
             respond(token, Unhealthy(str(error)))

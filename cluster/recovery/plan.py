@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 from kvstore.cluster.protocol.rebalancing_messages import Surveyed
 from kvstore.cluster.protocol.repair_messages import Inventoried
-from kvstore.cluster.replica.hash_trees import Place, place_of
+from kvstore.cluster.replica.hash_trees import RowPosition, position_of
 from kvstore.storage.ballot import NONE
 from kvstore.storage.engine import RowSummary
 
@@ -46,9 +46,9 @@ class Findings:
     """Only here, and true: no majority holds it, but it was accepted."""
 
 
-def end_of(pages: Iterable[Inventoried | Surveyed]) -> Place | None:
+def end_of(pages: Iterable[Inventoried | Surveyed]) -> RowPosition | None:
     """Up to where all pages tell everything; None when nobody has more."""
-    return min((place_of(page.rows[-1]) for page in pages if not page.complete and page.rows), default=None)
+    return min((position_of(page.rows[-1]) for page in pages if not page.complete and page.rows), default=None)
 
 
 def compare(witnesses: Sequence[Mapping[bytes, Copy]], own: Mapping[bytes, Copy], floor: int) -> Findings:
@@ -70,10 +70,10 @@ def compare(witnesses: Sequence[Mapping[bytes, Copy]], own: Mapping[bytes, Copy]
     return findings
 
 
-def copies_of(rows: Sequence[RowSummary], end: Place | None) -> dict[bytes, Copy]:
+def copies_of(rows: Sequence[RowSummary], end: RowPosition | None) -> dict[bytes, Copy]:
     """What the rows with a record say, by key, up to that place."""
     return {
         row.key: Copy(row.ballot, row.fences, row.requests)
         for row in rows
-        if row.ballot != NONE and (end is None or place_of(row) <= end)
+        if row.ballot != NONE and (end is None or position_of(row) <= end)
     }

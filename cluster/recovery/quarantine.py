@@ -57,7 +57,7 @@ class Quarantine:
         self._engine = parts.engine
         self._commits = parts.commits
         self._states = parts.replica.states
-        self._relearning = parts.replica.relearning
+        self._relearning = parts.replica.restorer
         self._trees = parts.trees
         self._fitness = parts.health
         self._tasks = parts.tasks
@@ -69,7 +69,7 @@ class Quarantine:
         self._under_way: set[bytes] = set()
         self._passed_over: set[int] = {0}
         for key, reason in self._noted.items():
-            self._states.exclude(key, reason)
+            self._states.mark_corrupt(key, reason)
 
     async def found(self, rotten: list[CorruptRow]) -> None:
         """A scrub has found damaged rows: their keys take part in nothing from now on, and the rows go."""
@@ -96,10 +96,10 @@ class Quarantine:
 
     async def _exclude(self, keys: Mapping[bytes, CorruptRow]) -> None:
         for key, rot in keys.items():
-            if key not in self._states.damaged:
+            if key not in self._states.corrupt:
                 log.error("a record is damaged; this replica takes no part for its key until it is settled anew",
                           key=repr(key), reason=rot.reason)  # fmt: skip
-            self._states.exclude(key, rot.reason)
+            self._states.mark_corrupt(key, rot.reason)
             self._noted[key] = rot.reason
         self._note()
         await self._remove([rot.row for rot in keys.values()])
@@ -132,12 +132,12 @@ class Quarantine:
         """Recovers what is damaged, for ever."""
         while True:
             await asyncio.sleep(INTERVAL_S)
-            if self._fitness.bars & (HealthFlag.UNVERIFIED | HealthFlag.RECOVERING):
+            if self._fitness.flags & (HealthFlag.UNVERIFIED | HealthFlag.RECOVERING):
                 continue  # it learns all of its keys anew then
-            if any(key not in self._states.damaged for key in self._noted):
-                self._noted = {key: reason for key, reason in self._noted.items() if key in self._states.damaged}
+            if any(key not in self._states.corrupt for key in self._noted):
+                self._noted = {key: reason for key, reason in self._noted.items() if key in self._states.corrupt}
                 self._note()
-            waiting = [key for key in self._states.damaged if key not in self._under_way]
+            waiting = [key for key in self._states.corrupt if key not in self._under_way]
             for key in waiting[: AT_ONCE - len(self._under_way)]:
                 self._under_way.add(key)
                 self._tasks.spawn(self._recover(key), "recover a damaged key")

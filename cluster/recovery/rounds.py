@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from kvstore.cluster.coordination.driver import ProtocolDriver
 from kvstore.cluster.coordination.services import NodeServices
-from kvstore.cluster.link.transport import ask
+from kvstore.cluster.link.transport import send_request
 from kvstore.cluster.model.changes import SETTLE
 from kvstore.cluster.model.consistency import majority
 from kvstore.cluster.protocol.messages import PeerResult, Request
@@ -61,7 +61,9 @@ class Rounds:
 
         A majority has majority - 1 of the n - 1 others beside it. With three replicas these are both others.
         """
-        sets = [set(node_ids) for node_ids in self._topology().sets[partition] if node_ids != (self._parts.node_id,)]
+        sets = [
+            set(node_ids) for node_ids in self._topology().replica_sets[partition] if node_ids != (self._parts.node_id,)
+        ]
         return lambda node_ids: all(len(one.intersection(node_ids)) > len(one) - majority(len(one)) for one in sets)
 
     def above_all(self, margin: bool = True) -> int:
@@ -97,7 +99,7 @@ class Rounds:
 
     async def ask(self, node_id: int, request: Request) -> PeerResult:
         """One message to one replica; Lost when nothing came in time."""
-        return await ask(self._context.transport, node_id, request, ANSWER_S)
+        return await send_request(self._context.transport, node_id, request, ANSWER_S)
 
     async def settle(self, key: bytes, node_ids: tuple[int, ...], above: int) -> Settlement | None:
         """Settles the key on the others, under ballots above that one. None: they could not be brought together now."""

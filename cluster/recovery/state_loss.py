@@ -30,7 +30,7 @@ import structlog
 
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.membership.health import HealthFlag
-from kvstore.cluster.membership.peer_history import PEERS, PeerMemory
+from kvstore.cluster.membership.peer_history import PEERS, PeerHistory
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.protocol.heartbeat_messages import Alive, Heartbeat, Remembered
 from kvstore.cluster.recovery.partition_recovery import Recovery, Witness
@@ -71,7 +71,7 @@ class Recollection:
         self._on_lost = on_lost
         self.boot = self._new_boot()
         self._is_noting = False
-        self.peers = PeerMemory(engine.metadata.get(PEERS))
+        self.peers = PeerHistory(engine.metadata.get(PEERS))
         self._noted = set(self.peers.node_ids)  # those of whom something is on disk
         began_with = engine.commit_sequence
         if noted := engine.metadata.get(UNVERIFIED_FROM):
@@ -81,7 +81,7 @@ class Recollection:
         """Until the disk knows that this run is verified, or it recovers."""
         self.verification = Verification(
             parts.node_id,
-            lambda: {*topology().electorate, parts.node_id},
+            lambda: {*topology().voters, parts.node_id},
             lambda node_id: topology().name_of(node_id),
             incarnation=engine.incarnation,
             began_with=began_with,
@@ -100,7 +100,7 @@ class Recollection:
         self.recovery = Recovery(parts, self.rounds, self._recovered)
         self.quarantine = Quarantine(parts, self.rounds, self.recovery, self.lose)
         self.scrubbing = Scrubbing(engine, parts.context.clock, scrub_period_s, self.quarantine.found)
-        self._fitness.bar(HealthFlag.UNVERIFIED, self.verification.question)
+        self._fitness.set_flag(HealthFlag.UNVERIFIED, self.verification.question)
 
     @staticmethod
     def _sets_if_copied(
@@ -108,7 +108,9 @@ class Recollection:
     ) -> Callable[[], Iterable[Collection[int]]] | None:
         if not noted or not place or noted.split()[0] == place.encode():
             return None
-        return lambda: [one for sets in (*topology().sets, [topology().electorate]) for one in sets if own_id in one]
+        return lambda: [
+            one for sets in (*topology().replica_sets, [topology().voters]) for one in sets if own_id in one
+        ]
 
     def start(self) -> None:
         """Begins to look after the node's memory, and its peers'."""
@@ -124,15 +126,15 @@ class Recollection:
 
     def beaten_by(self, beat: Heartbeat) -> Remembered | None:
         """A peer has beaten; what it is to be told that was remembered of it before this run of its process."""
-        told = self.peers.tell(beat.node_id, beat.boot)
+        told = self.peers.history_for(beat.node_id, beat.boot)
         bars = HealthFlag(beat.fitness)
         if bars & HealthFlag.RECOVERING:
-            self.peers.recovers(beat.node_id, beat.boot)
+            self.peers.note_recovering(beat.node_id, beat.boot)
         elif bars & HealthFlag.UNVERIFIED:
-            self.peers.asked(beat.node_id, beat.incarnation, beat.boot)
+            self.peers.note_query(beat.node_id, beat.incarnation, beat.boot)
         else:
-            self.peers.met(beat.node_id, beat.incarnation, beat.boot, beat.commit_sequence)
-        if self.peers.has_news(beat.node_id):
+            self.peers.note_full_member(beat.node_id, beat.incarnation, beat.boot, beat.commit_sequence)
+        if self.peers.must_persist(beat.node_id):
             self._note_peers()
         return told
 
@@ -140,7 +142,7 @@ class Recollection:
         """How well it remembers who beats."""
         if self.verification.is_copied:
             return Recall.FAINT
-        return Recall.AT_LEAST if self.peers.may_be_more(beat.node_id, beat.boot) else Recall.EXACT
+        return Recall.AT_LEAST if self.peers.may_be_outdated(beat.node_id, beat.boot) else Recall.EXACT
 
     def has_noted(self, node_id: int) -> bool:
         """Whether it would be noticed, if this node were killed now, that the peer comes back on another folder."""
@@ -180,14 +182,14 @@ class Recollection:
 
     def entered(self, has_other_sets: bool) -> None:
         """The topology is another one. has_other_sets: so are the replica sets that this node is in."""
-        if has_other_sets and self._fitness.bars & HealthFlag.RECOVERING:
+        if has_other_sets and self._fitness.flags & HealthFlag.RECOVERING:
             self.recovery.begin(self.verification.reason)
         self._stand(self.verification.look())
 
     def _stand(self, standing: Standing) -> None:
-        is_unverified = bool(self._fitness.bars & HealthFlag.UNVERIFIED)
+        is_unverified = bool(self._fitness.flags & HealthFlag.UNVERIFIED)
         if standing is Standing.LOST:
-            if not self._fitness.bars & HealthFlag.RECOVERING:
+            if not self._fitness.flags & HealthFlag.RECOVERING:
                 self._begin_recovery()
         elif is_unverified and standing is Standing.WHOLE:
             # On disk first, before all that it votes for: see `sequence`. On a full disk that may take for ever,
@@ -199,15 +201,15 @@ class Recollection:
             elif self._commits.blocked_by:
                 self._take_part()
         elif is_unverified and standing is Standing.UNVERIFIED:
-            self._fitness.bar(HealthFlag.UNVERIFIED, self.verification.question)
+            self._fitness.set_flag(HealthFlag.UNVERIFIED, self.verification.question)
 
     def _verified(self) -> None:
         self._unverified_from = None
         self._take_part()
 
     def _take_part(self) -> None:
-        if self.verification.standing is Standing.WHOLE and self._fitness.bars & HealthFlag.UNVERIFIED:
-            self._fitness.clear(HealthFlag.UNVERIFIED)
+        if self.verification.standing is Standing.WHOLE and self._fitness.flags & HealthFlag.UNVERIFIED:
+            self._fitness.clear_flag(HealthFlag.UNVERIFIED)
             self._on_changed()
 
     def _begin_recovery(self) -> None:
@@ -215,11 +217,11 @@ class Recollection:
         self._on_lost()
         self.rounds.pass_own()
         # What it remembers of the others is as old as the rest: it must not be held against them once it is whole.
-        self.peers.forget()
+        self.peers.clear()
         self._noted = set()  # another one: what is on its way to disk counts no more
         self._note_peers()
         self.recovery.begin(self.verification.reason)
-        self._fitness.clear(HealthFlag.UNVERIFIED)
+        self._fitness.clear_flag(HealthFlag.UNVERIFIED)
         self._on_changed()
 
     def _recovered(self) -> None:
@@ -241,7 +243,7 @@ class Recollection:
     async def _run(self) -> None:
         while True:
             await asyncio.sleep(LOOK_S)
-            if self.peers.is_worth_writing(lambda node_id: not self._context.transport.is_alive(node_id)):
+            if self.peers.should_persist(lambda node_id: not self._context.transport.is_alive(node_id)):
                 self._note_peers()
 
     def _note_peers(self) -> None:

@@ -15,78 +15,78 @@ from __future__ import annotations
 
 from kvstore.storage.ballot import NONE
 
-GATE_S = 60.0
+BARRIER_TIMEOUT_S = 60.0
 """How long a gate stays up for a confirmation. Raising a floor takes a few round trips."""
 
 
-class _Gate:
-    __slots__ = ("broken_by", "floor", "until_s")
+class _Barrier:
+    __slots__ = ("broken_by", "until_s", "watermark")
 
-    def __init__(self, floor: int, until_s: float) -> None:
-        self.floor = floor
+    def __init__(self, watermark: int, until_s: float) -> None:
+        self.watermark = watermark
         self.until_s = until_s
         self.broken_by = ""
 
 
-class Gates:
+class Barriers:
     """One member's gates and seals, by partition; at most one gate each."""
 
     def __init__(self) -> None:
-        self._gates: dict[int, _Gate] = {}
-        self._seals: dict[int, int] = {}
+        self._pending: dict[int, _Barrier] = {}
+        self._committed: dict[int, int] = {}
 
     @property
-    def are_any(self) -> bool:
+    def is_active(self) -> bool:
         """Whether anything has to be looked at: mostly nothing has."""
-        return bool(self._gates or self._seals)
+        return bool(self._pending or self._committed)
 
-    def put_up(self, partition: int, floor: int, now_s: float) -> None:
+    def open(self, partition: int, watermark: int, now_s: float) -> None:
         """Watches from now on. In place of the gate that was up, unless this very one was."""
-        gate = self._gates.get(partition)
-        if gate is None or gate.floor != floor:
-            self._gates[partition] = _Gate(floor, now_s + GATE_S)
+        barrier = self._pending.get(partition)
+        if barrier is None or barrier.watermark != watermark:
+            self._pending[partition] = _Barrier(watermark, now_s + BARRIER_TIMEOUT_S)
 
-    def note(self, partition: int, ballot: int, what: str) -> None:
+    def note_write(self, partition: int, ballot: int, reason: str) -> None:
         """Something this old was accepted here, or kept aside: a gate above it is broken."""
-        gate = self._gates.get(partition)
-        if gate is not None and ballot <= gate.floor and not gate.broken_by:
-            gate.broken_by = what
+        barrier = self._pending.get(partition)
+        if barrier is not None and ballot <= barrier.watermark and not barrier.broken_by:
+            barrier.broken_by = reason
 
-    def why_not(self, partition: int, floor: int) -> str | None:
+    def failure_reason(self, partition: int, watermark: int) -> str | None:
         """Why that gate has not held until now; None when it has."""
-        gate = self._gates.get(partition)
-        if gate is None or gate.floor != floor:
+        barrier = self._pending.get(partition)
+        if barrier is None or barrier.watermark != watermark:
             return "its gate is not up any more"
-        return gate.broken_by or None
+        return barrier.broken_by or None
 
-    def seal(self, partition: int, floor: int) -> None:
+    def commit(self, partition: int, watermark: int) -> None:
         """The gate has held, and all replicas are equal below it: from now on nothing as old is accepted."""
-        self._seals[partition] = max(floor, self._seals.get(partition, NONE))
-        self.take_down(partition)
+        self._committed[partition] = max(watermark, self._committed.get(partition, NONE))
+        self.cancel(partition)
 
-    def sealed(self, partition: int) -> int:
+    def committed_ballot(self, partition: int) -> int:
         """Nothing at or below this ballot is accepted in the partition; NONE where nothing is sealed."""
-        return self._seals.get(partition, NONE)
+        return self._committed.get(partition, NONE)
 
-    def may_purge(self, partition: int, floor: int) -> bool:
+    def may_purge(self, partition: int, watermark: int) -> bool:
         """Whether what this replica holds up to that ballot is still what it was when it was compared."""
-        return self.sealed(partition) >= floor
+        return self.committed_ballot(partition) >= watermark
 
-    def purged(self, partition: int, floor: int) -> None:
+    def note_purged(self, partition: int, watermark: int) -> None:
         """The floor is there, and keeps what the seal kept."""
-        if self.sealed(partition) <= floor:
-            self._seals.pop(partition, None)
+        if self.committed_ballot(partition) <= watermark:
+            self._committed.pop(partition, None)
 
-    def void(self, partition: int) -> None:
+    def invalidate(self, partition: int) -> None:
         """What this replica holds there came by another way than accepts: nothing can be said of it any more."""
-        self._gates.pop(partition, None)
-        self._seals.pop(partition, None)
+        self._pending.pop(partition, None)
+        self._committed.pop(partition, None)
 
-    def take_down(self, partition: int) -> None:
+    def cancel(self, partition: int) -> None:
         """Nobody will ask for a confirmation of this gate."""
-        self._gates.pop(partition, None)
+        self._pending.pop(partition, None)
 
     def expire(self, now_s: float) -> None:
         """Takes down the gates of those who have not come back. Seals stay."""
-        for partition in [partition for partition, gate in self._gates.items() if gate.until_s <= now_s]:
-            del self._gates[partition]
+        for partition in [partition for partition, barrier in self._pending.items() if barrier.until_s <= now_s]:
+            del self._pending[partition]

@@ -24,7 +24,7 @@ from kvstore.storage.record import Record
 LEAVES = 256
 """Leaves per partition: a partition's row of sums is 2 KiB, and with 64 partitions a million keys are 61 a leaf."""
 DIGEST_BYTES = 8
-Place = tuple[int, bytes]
+RowPosition = tuple[int, bytes]
 """Where a row stands in the key space: (place of the key, key)."""
 ROWS_PER_PAGE = 4_096
 """Rows that are in memory at a time where all of them are gone through."""
@@ -62,8 +62,8 @@ class HashTrees:
     def __init__(self, partitions: int, sums: Mapping[int, int]) -> None:
         """sums: those on disk, by leaf number 0..partitions*LEAVES-1; a leaf that is not there is empty."""
         self.partitions = partitions
-        self._leaves_in_all = partitions * LEAVES
-        self._sums = array("Q", bytes(8 * self._leaves_in_all))
+        self._leaf_count = partitions * LEAVES
+        self._sums = array("Q", bytes(8 * self._leaf_count))
         self._roots: dict[int, int] = {}
         """Of the partitions of which nothing has changed since somebody asked."""
         for leaf, total in sums.items():
@@ -71,27 +71,27 @@ class HashTrees:
 
     def leaf_of(self, key: bytes) -> int:
         """The number of the leaf that the key is in; its partition is leaf // LEAVES."""
-        return hash_of(key) * self._leaves_in_all >> HASH_BITS
+        return hash_of(key) * self._leaf_count >> HASH_BITS
 
     def partition_of(self, key: bytes) -> int:
         """The partition that the key is in."""
         return partition_of(key, self.partitions)
 
-    def exchange(self, place: int, before: int, after: int) -> tuple[int, int]:
+    def replace_digest(self, position: int, before: int, after: int) -> tuple[int, int]:
         """The key at this place went from digest to digest, 0 for no record; gives its leaf and that one's sum."""
-        leaf = place * self._leaves_in_all >> HASH_BITS
+        leaf = position * self._leaf_count >> HASH_BITS
         total = self._sums[leaf] = (self._sums[leaf] + after - before) & MASK
         if self._roots:
             self._roots.pop(leaf // LEAVES, None)
         return leaf, total
 
-    def exchange_all(self, changes: Iterable[tuple[int, int, int]]) -> dict[int, int]:
+    def replace_digests(self, changes: Iterable[tuple[int, int, int]]) -> dict[int, int]:
         """exchange() for many keys at once; gives the leaves and their sums."""
         sums = self._sums
-        leaves_in_all = self._leaves_in_all
+        leaf_count = self._leaf_count
         totals = {}
-        for place, before, after in changes:
-            leaf = place * leaves_in_all >> HASH_BITS
+        for position, before, after in changes:
+            leaf = position * leaf_count >> HASH_BITS
             totals[leaf] = sums[leaf] = (sums[leaf] + after - before) & MASK
         if self._roots:
             for leaf in totals:
@@ -103,12 +103,12 @@ class HashTrees:
 
         Nothing may be written meanwhile, so it has its place before the node serves.
         """
-        self._sums = array("Q", bytes(8 * self._leaves_in_all))
+        self._sums = array("Q", bytes(8 * self._leaf_count))
         self._roots.clear()
-        async for rows in pages_of(engine, 0, 1 << HASH_BITS):
+        async for rows in row_pages(engine, 0, 1 << HASH_BITS):
             for row in rows:
                 if row.ballot != NONE:
-                    self.exchange(hash_of(row.key), 0, digest(row.key, row.ballot, row.fences))
+                    self.replace_digest(hash_of(row.key), 0, digest(row.key, row.ballot, row.fences))
         return {leaf: total for leaf, total in enumerate(self._sums) if total}
 
     def root(self, partition: int) -> int:
@@ -137,29 +137,29 @@ class HashTrees:
         """The numbers of its leaves."""
         return range(partition * LEAVES, (partition + 1) * LEAVES)
 
-    def places_of(self, partition: int) -> tuple[int, int]:
+    def partition_bounds(self, partition: int) -> tuple[int, int]:
         """The range of the key space that a partition covers: its first place, and the first behind it."""
         return hash_range_of(partition, self.partitions)
 
-    def places(self, leaf: int) -> tuple[int, int]:
+    def leaf_bounds(self, leaf: int) -> tuple[int, int]:
         """The range of the key space that a leaf covers: its first place, and the first behind it."""
-        return hash_range_of(leaf, self._leaves_in_all)
+        return hash_range_of(leaf, self._leaf_count)
 
 
-def place_of(row: RowSummary) -> Place:
+def position_of(row: RowSummary) -> RowPosition:
     """Where the row stands."""
     return hash_of(row.key), row.key
 
 
-async def pages_of(engine: StorageEngine, first: int, behind: int) -> AsyncIterator[Sequence[RowSummary]]:
+async def row_pages(engine: StorageEngine, first: int, end: int) -> AsyncIterator[Sequence[RowSummary]]:
     """All rows of a range of the key space, some at a time; see Engine.rows. Raises StorageError."""
     is_complete = False
     after = None
     while not is_complete:
-        page = await engine.rows(first, behind, after, ROWS_PER_PAGE)
+        page = await engine.rows(first, end, after, ROWS_PER_PAGE)
         yield page.rows
         is_complete = page.complete or not page.rows
-        after = None if is_complete else place_of(page.rows[-1])
+        after = None if is_complete else position_of(page.rows[-1])
 
 
 def pack(numbers: Iterable[int]) -> bytes:
@@ -171,4 +171,6 @@ def unpack(packed: bytes) -> list[int]:
     """The numbers of pack(). Raises ValueError for a length that no pack() has."""
     if len(packed) % DIGEST_BYTES:
         raise ValueError("sums and digests have 8 bytes each")
-    return [int.from_bytes(packed[at : at + DIGEST_BYTES], "big") for at in range(0, len(packed), DIGEST_BYTES)]
+    return [
+        int.from_bytes(packed[offset : offset + DIGEST_BYTES], "big") for offset in range(0, len(packed), DIGEST_BYTES)
+    ]

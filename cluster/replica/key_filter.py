@@ -33,14 +33,14 @@ class KeyFilter:
         self.is_complete = False
         """Whether all that is on disk is in here; until then nothing is certain."""
 
-    def add(self, place: int) -> None:
+    def add(self, position: int) -> None:
         """A key with this place (keyspace.hash_of) is held, or may be from now on."""
-        self._bits[place >> _BYTE_SHIFT] |= 1 << (place >> _BIT_SHIFT & 7)
+        self._bits[position >> _BYTE_SHIFT] |= 1 << (position >> _BIT_SHIFT & 7)
 
     def is_new(self, key: bytes) -> bool:
         """Whether nothing was ever held of the key."""
-        place = hash_of(key)
-        return self.is_complete and not self._bits[place >> _BYTE_SHIFT] >> (place >> _BIT_SHIFT & 7) & 1
+        position = hash_of(key)
+        return self.is_complete and not self._bits[position >> _BYTE_SHIFT] >> (position >> _BIT_SHIFT & 7) & 1
 
     async def fill(self, engine: StorageEngine) -> None:
         """Adds all keys on disk. What comes into memory meanwhile is added by those who bring it."""

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from kvstore.cluster.replica.hash_trees import digest
-from kvstore.cluster.replica.loading import Loading
-from kvstore.cluster.replica.states import States
+from kvstore.cluster.replica.loading import RecordLoader
+from kvstore.cluster.replica.states import KeyStates
 from kvstore.cluster.runtime.ballot_clock import BallotClock
 from kvstore.storage.ballot import NONE
 from kvstore.storage.engine import CorruptState, StorageEngine
@@ -15,40 +15,40 @@ from kvstore.storage.record import ReplicaState
 
 PURGE_KEYS = 500
 """Rows that go in one transaction: few enough that a write behind it does not notice."""
-_NOTHING = ReplicaState()
+_EMPTY_STATE = ReplicaState()
 
 
-class WholePartitions:
+class PartitionOperations:
     """One replica's."""
 
-    def __init__(self, engine: StorageEngine, clock: BallotClock, states: States, loading: Loading) -> None:
+    def __init__(self, engine: StorageEngine, clock: BallotClock, states: KeyStates, loader: RecordLoader) -> None:
         self._engine = engine
         self._clock = clock
         self._states = states
-        self._loading = loading
+        self._loader = loader
         self._commits = states.commits
         self._trees = states.trees
-        self._marks = states.marks
+        self._watermarks = states.watermarks
 
     def raise_promise(self, partition: int, ballot: int) -> int:
         """Promises this ballot for every key of the partition; the ticket of the commit after which it holds."""
         self._clock.absorb(ballot)
-        ticket = self._commits.set_metadata(*self._marks.raise_promise(partition, ballot))
-        self._states.mark(partition, ticket)
+        ticket = self._commits.set_metadata(*self._watermarks.raise_promise(partition, ballot))
+        self._states.apply_watermarks(partition, ticket)
         return ticket
 
-    def raise_floor(self, partition: int, floor: int) -> int:
+    def raise_watermark(self, partition: int, watermark: int) -> int:
         """From now on what is absent here has this floor; the ticket of the commit after which it holds.
 
         Nothing goes by it: a tombstone that is here says more than a floor does.
         """
-        ticket = self._commits.set_metadata(*self._marks.raise_floor(partition, floor))
-        self._states.mark(partition, ticket, absent_only=True)
+        ticket = self._commits.set_metadata(*self._watermarks.raise_watermark(partition, watermark))
+        self._states.apply_watermarks(partition, ticket, absent_only=True)
         return ticket
 
-    async def caught_up(self) -> None:
+    async def drain(self) -> None:
         """Returns when all that this replica was asked so far is decided, and on disk."""
-        await self._loading.caught_up()
+        await self._loader.drain()
         await self._commits.wait(self._commits.ticket)
 
     async def drop(self, partition: int, limit: int) -> int:
@@ -57,26 +57,26 @@ class WholePartitions:
         states = self._states
         trees = self._trees
         commits = self._commits
-        first, behind = trees.places_of(partition)
-        rows = (await self._engine.rows(first, behind, None, limit)).rows
+        first, end = trees.partition_bounds(partition)
+        rows = (await self._engine.rows(first, end, None, limit)).rows
         for row in rows:
             states.cache.remove(row.key)
             commits.drop(row.key)
             if row.ballot != NONE:
-                commits.set_leaf(*trees.exchange(hash_of(row.key), digest(row.key, row.ballot, row.fences), 0))
+                commits.set_leaf(*trees.replace_digest(hash_of(row.key), digest(row.key, row.ballot, row.fences), 0))
         if not rows:
             for leaf in filter(trees.sum_of, trees.leaves_of(partition)):  # of rows that were damaged
                 commits.repair_leaf(*trees.set_sum(leaf, 0))
-            for key in [key for key in states.damaged if first <= hash_of(key) < behind]:
-                del states.damaged[key]
-            for fact in self._marks.clear(partition):
-                commits.set_metadata(*fact)
-                for key in [key for key, entry in states.cache.entries() if first <= entry.place < behind]:
+            for key in [key for key in states.corrupt if first <= hash_of(key) < end]:
+                del states.corrupt[key]
+            for metadata in self._watermarks.clear(partition):
+                commits.set_metadata(*metadata)
+                for key in [key for key, entry in states.cache.entries() if first <= entry.position < end]:
                     states.cache.remove(key)
         await commits.wait(commits.ticket)
         return len(rows)
 
-    async def purge(self, partition: int, floor: int, expired_before_ms: int) -> tuple[int, int]:
+    async def purge(self, partition: int, watermark: int, expired_before_ms: int) -> tuple[int, int]:
         """Raises the floor of a partition: what it covers goes, and stays gone.
 
         The floor is on disk before the first row goes. A row that is in use at this moment stays
@@ -87,42 +87,44 @@ class WholePartitions:
         touched = self._states.purging[partition] = set()
         try:
             await self._commits.wait(self._commits.ticket)  # what changed before is read; what changes now is touched
-            first, behind = self._trees.places_of(partition)
-            keys = await self._engine.purgeable(first, behind, floor, expired_before_ms)
-            ticket = self.raise_floor(partition, floor)
-            gone = 0
+            first, end = self._trees.partition_bounds(partition)
+            keys = await self._engine.purgeable(first, end, watermark, expired_before_ms)
+            ticket = self.raise_watermark(partition, watermark)
+            purged = 0
             await self._commits.wait(ticket)
             for start in range(0, len(keys), PURGE_KEYS):
-                some = await self._engine.load(keys[start : start + PURGE_KEYS])
-                dropped = [key for key, found in some.items() if self._is_droppable(key, found, floor, touched)]
-                states = {key: self._drop(key, some[key]) for key in dropped}
+                loaded = await self._engine.load(keys[start : start + PURGE_KEYS])
+                dropped = [key for key, found in loaded.items() if self._is_droppable(key, found, watermark, touched)]
+                states = {key: self._drop(key, loaded[key]) for key in dropped}
                 ticket = self._commits.ticket
                 await self._commits.wait(ticket)
-                self._forget_absent(states)
-                gone += len(dropped)
-            return gone, ticket
+                self._evict_absent(states)
+                purged += len(dropped)
+            return purged, ticket
         finally:
             del self._states.purging[partition]
 
-    def _is_droppable(self, key: bytes, found: ReplicaState | CorruptState, floor: int, touched: set[bytes]) -> bool:
+    def _is_droppable(
+        self, key: bytes, found: ReplicaState | CorruptState, watermark: int, touched: set[bytes]
+    ) -> bool:
         """Whether what was read of the key is still all there is of it, and nobody needs it any more."""
-        if isinstance(found, CorruptState) or key in touched or key in self._loading or key in self._states.damaged:
+        if isinstance(found, CorruptState) or key in touched or key in self._loader or key in self._states.corrupt:
             return False
         if found.record is not None and found.record.fences:
             return False  # a fence outlives its key: see Record.fences
         entry = self._states.cache.get(key)
-        return max(found.promised, found.ballot) <= floor and (
-            entry is None or (entry.ticket <= self._commits.committed and entry.state.promised <= floor)
+        return max(found.promised, found.ballot) <= watermark and (
+            entry is None or (entry.ticket <= self._commits.committed and entry.state.promised <= watermark)
         )
 
     def _drop(self, key: bytes, found: ReplicaState | CorruptState) -> ReplicaState:
         """The row goes with the next commit. Until then memory says what the disk does not say yet."""
         assert isinstance(found, ReplicaState)
-        absent = self._marks.put_on(key, _NOTHING)
+        absent = self._watermarks.apply(key, _EMPTY_STATE)
         self._states.cache.put(key, absent, self._states.drop(key, found.record))
         return absent
 
-    def _forget_absent(self, states: Mapping[bytes, ReplicaState]) -> None:
+    def _evict_absent(self, states: Mapping[bytes, ReplicaState]) -> None:
         """What the disk says now, too, need not be in memory."""
         for key, absent in states.items():
             entry = self._states.cache.get(key)

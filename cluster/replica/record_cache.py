@@ -16,10 +16,10 @@ from kvstore.storage.record import ReplicaState
 
 ENTRY_OVERHEAD_BYTES = 720
 """Python's cost of one cached key: entry, state, record, key, dictionary slot; measured with a million entries."""
-PASSED_MAX = 8
+SKIPPED_MAX = 8
 """In a row; then one goes though it was used: where all are in use, to find that out must not take a whole round. As
 many whose commit is under way are met at a time: a key that is written all the time must not keep all others here."""
-STRAYS_MAX = 1_024
+STALE_KEYS_MAX = 1_024
 """Keys of the round that are not here any more, beside as many as are here."""
 REQUEST_BYTES = 200
 """The memory of one entry of a request log, and of the log itself."""
@@ -27,18 +27,18 @@ FENCE_BYTES = 200
 """About what one fence costs: the lock's name, its number, their slot."""
 
 
-class Entry:
+class CacheEntry:
     """A key's state and the ticket of the commit that holds it (0: it came from disk)."""
 
-    __slots__ = ("digest", "is_used", "place", "size", "state", "ticket")
+    __slots__ = ("digest", "is_used", "position", "size", "state", "ticket")
 
-    def __init__(self, state: ReplicaState, ticket: int, size: int, place: int) -> None:
+    def __init__(self, state: ReplicaState, ticket: int, size: int, position: int) -> None:
         self.state = state
         self.ticket = ticket
         self.size = size
         self.is_used = False
         """Since the hand came by."""
-        self.place = place
+        self.position = position
         """The key's, in the key space: what partition and leaf are worked out from."""
         self.digest: int | None = None
         """What stands for the state's record in the hash trees; None until somebody has worked it out."""
@@ -49,18 +49,18 @@ class RecordCache:
 
     def __init__(self, bytes_max: int) -> None:
         self._bytes_max = bytes_max
-        self._entries: dict[bytes, Entry] = {}
-        self._round: deque[bytes] = deque()
+        self._entries: dict[bytes, CacheEntry] = {}
+        self._clock_queue: deque[bytes] = deque()
         """All keys, the next one under the hand first; also some that are not here any more."""
         self.size_bytes = 0
         """Estimated memory of all entries."""
-        self.ever_held = KeyFilter()
+        self.key_filter = KeyFilter()
         """Has every key that was ever here."""
 
     def __len__(self) -> int:
         return len(self._entries)
 
-    def get(self, key: bytes) -> Entry | None:
+    def get(self, key: bytes) -> CacheEntry | None:
         """The entry, which counts as used."""
         entry = self._entries.get(key)
         if entry is not None:
@@ -72,16 +72,18 @@ class RecordCache:
         entry = self._entries.get(key)
         if entry is None:
             size = _size(key, state)
-            place = hash_of(key)
-            self._entries[key] = Entry(state, ticket, size, place)
-            self.ever_held.add(place)
-            self._round.append(key)
+            position = hash_of(key)
+            self._entries[key] = CacheEntry(state, ticket, size, position)
+            self.key_filter.add(position)
+            self._clock_queue.append(key)
             self.size_bytes += size
         else:
             self.replace(key, entry, state, ticket)
             entry.is_used = True
 
-    def replace(self, key: bytes, entry: Entry, state: ReplicaState, ticket: int, digest: int | None = None) -> bool:
+    def replace(
+        self, key: bytes, entry: CacheEntry, state: ReplicaState, ticket: int, digest: int | None = None
+    ) -> bool:
         """The same for an entry that get() has just given; whether there is something to shrink now.
 
         digest: of the new record, if it is known.
@@ -95,7 +97,7 @@ class RecordCache:
         entry.digest = digest
         return self.size_bytes > self._bytes_max
 
-    def resized(self, entries: Iterable[tuple[bytes, Entry]]) -> bool:
+    def update_sizes(self, entries: Iterable[tuple[bytes, CacheEntry]]) -> bool:
         """The states of these are new ones; whether there is something to shrink now."""
         for key, entry in entries:
             size = ENTRY_OVERHEAD_BYTES + len(key)  # _size(), written out
@@ -117,35 +119,35 @@ class RecordCache:
         entry = self._entries.pop(key, None)
         if entry is not None:
             self.size_bytes -= entry.size
-            if len(self._round) > 2 * len(self._entries) + STRAYS_MAX:
-                self._round = deque(self._entries)
+            if len(self._clock_queue) > 2 * len(self._entries) + STALE_KEYS_MAX:
+                self._clock_queue = deque(self._entries)
 
-    def entries(self) -> list[tuple[bytes, Entry]]:
+    def entries(self) -> list[tuple[bytes, CacheEntry]]:
         """All of them, for the rare case that all are to be looked at."""
         return list(self._entries.items())
 
     def shrink(self, committed: int) -> None:
         """Drops what was not used, down to the bound; never one whose commit is still under way."""
         entries = self._entries
-        hand = self._round
-        passed = 0
-        waiting = 0
-        while self.size_bytes > self._bytes_max and hand and waiting < PASSED_MAX:
+        hand = self._clock_queue
+        skipped = 0
+        uncommitted = 0
+        while self.size_bytes > self._bytes_max and hand and uncommitted < SKIPPED_MAX:
             key = hand.popleft()
             entry = entries.get(key)
             if entry is None:
                 continue
             if entry.ticket > committed:
                 hand.append(key)
-                waiting += 1
-            elif entry.is_used and passed < PASSED_MAX:
+                uncommitted += 1
+            elif entry.is_used and skipped < SKIPPED_MAX:
                 entry.is_used = False
                 hand.append(key)
-                passed += 1
+                skipped += 1
             else:
                 del entries[key]
                 self.size_bytes -= entry.size
-                passed = 0
+                skipped = 0
 
 
 def _size(key: bytes, state: ReplicaState) -> int:

@@ -38,13 +38,13 @@ from kvstore.cluster.protocol.messages import (
 )
 from kvstore.cluster.protocol.prepared import summary_of
 from kvstore.cluster.protocol.proposer import is_plain_promise
-from kvstore.cluster.replica.barriers import Gates
+from kvstore.cluster.replica.barriers import Barriers
 from kvstore.cluster.replica.hash_trees import HashTrees
-from kvstore.cluster.replica.loading import Loading
-from kvstore.cluster.replica.partition_operations import WholePartitions
-from kvstore.cluster.replica.record_cache import Entry
-from kvstore.cluster.replica.state_restorer import Relearning
-from kvstore.cluster.replica.states import Changed, States
+from kvstore.cluster.replica.loading import RecordLoader
+from kvstore.cluster.replica.partition_operations import PartitionOperations
+from kvstore.cluster.replica.record_cache import CacheEntry
+from kvstore.cluster.replica.state_restorer import StateRestorer
+from kvstore.cluster.replica.states import KeyStates, StateChange
 from kvstore.cluster.replica.watermarks import PartitionWatermarks
 from kvstore.cluster.runtime.ballot_clock import BallotClock
 from kvstore.cluster.runtime.tasks import Tasks
@@ -70,57 +70,57 @@ class Replica:
         *,
         cache_bytes_max: int,
         trees: HashTrees,
-        marks: PartitionWatermarks,
-        fitness: NodeHealth,
-        on_kept_aside: Callable[[bytes, Record], None],
+        watermarks: PartitionWatermarks,
+        health: NodeHealth,
+        on_displaced: Callable[[bytes, Record], None],
     ) -> None:
         """on_kept_aside(key, record) is told, after it is on disk, of each weak record that was pushed out."""
-        self._fitness = fitness
+        self._health = health
         self._engine = engine
         self._commits = commits
         self._clock = clock
         self._trees = trees
         self._acceptor = Acceptor()
-        self.gates = Gates()
+        self.barriers = Barriers()
         """Where floors are being raised just now."""
-        self.states = States(commits, trees, marks, cache_bytes_max, on_kept_aside)
+        self.states = KeyStates(commits, trees, watermarks, cache_bytes_max, on_displaced)
         self._cache = self.states.cache
-        self._loading = Loading(engine, self.states, tasks, self.handle)
+        self._loader = RecordLoader(engine, self.states, tasks, self.handle)
         self.weak_accepts = [0] * trees.partitions
         """How many accepts of weak writes have come, by partition."""
-        self.partitions = WholePartitions(engine, clock, self.states, self._loading)
-        self.relearning = Relearning(engine, tasks, self.states, self._loading, self.gates, self._acceptor)
+        self.partitions = PartitionOperations(engine, clock, self.states, self._loader)
+        self.restorer = StateRestorer(engine, tasks, self.states, self._loader, self.barriers, self._acceptor)
 
     def handle(self, request: ReplicaRequest, respond: Respond, token: int) -> None:
         """Decides the request; respond(token, reply) follows when what the reply shows is on disk."""
-        if self._fitness.bars:
-            reason = self._why_not(request)
+        if self._health.flags:
+            reason = self._rejection_reason(request)
             if reason is not None:
                 respond(token, Unhealthy(reason))
                 return
         entry = self._cache.get(request.key)
         if entry is None:
-            self._loading.submit(request, respond, token)
+            self._loader.submit(request, respond, token)
         elif type(request) is Read:
-            self._reply(entry.ticket, respond, token, _held(entry.state.record, request.value))
+            self._reply(entry.ticket, respond, token, _read_reply(entry.state.record, request.value))
         else:
             reply = self._decide(request, entry)  # type: ignore[arg-type]
             self._reply(entry.ticket, respond, token, reply)
 
-    def handle_accepts(self, many: AcceptMany, respond: Respond, token: int) -> None:
+    def handle_accepts(self, batch: AcceptMany, respond: Respond, token: int) -> None:
         """Decides each of the accepts, once its key is in memory; one reply follows when all that was granted is on
         disk.
 
         What can't be granted then, for whatever reason, is left out. Where memory had no room for all of them, the
         others are decided all the same, so that this replica has them although nobody may ask for them again.
         """
-        self._accept_all(enumerate(many.accepts), AcceptedMany([], []), 0, respond, token)
+        self._accept_all(enumerate(batch.accepts), AcceptedMany([], []), 0, respond, token)
 
     def _accept_all(
         self,
         accepts: Iterable[tuple[int, Accept]],
-        taken: AcceptedMany,
-        last: int,
+        result: AcceptedMany,
+        last_ticket: int,
         respond: Respond,
         token: int,
         are_loaded: bool = False,
@@ -130,24 +130,24 @@ class Replica:
         are_loaded: whether they had to be read from disk; then none is waited for a second time.
         """
         highest = 0
-        left = taken.left
+        omitted = result.left
         missing: list[tuple[int, Accept]] = []
-        changed: list[Changed] = []
-        bars = self._fitness.bars
+        changed: list[StateChange] = []
+        flags = self._health.flags
         get = self._cache.get
         credible_max = self._clock.credible_max
-        decide = self._how_accepts_are_decided()
+        decide = self._accept_function()
         ticket = self._commits.open_batch
         try:
-            for place, accept in accepts:
+            for index, accept in accepts:
                 key = accept.key
                 ballot = max(accept.record.ballot, accept.next_ballot)
                 entry = get(key)
                 if entry is None:
-                    missing.append((place, accept))
+                    missing.append((index, accept))
                     continue
-                if ballot >= credible_max or (bars and self._why_not(accept)):
-                    left.append(place)
+                if ballot >= credible_max or (flags and self._rejection_reason(accept)):
+                    omitted.append(index)
                     continue
                 highest = max(highest, ballot)
                 if accept.record.weak:
@@ -160,49 +160,49 @@ class Replica:
                     changed.append((key, entry, before.record, decision))
                 reply = decision.reply
                 if type(reply) is not Accepted:
-                    left.append(place)
+                    omitted.append(index)
                     continue
-                last = max(last, entry.ticket)
+                last_ticket = max(last_ticket, entry.ticket)
                 if not reply.promised_next:
-                    taken.unpromised.append(place)
+                    result.unpromised.append(index)
         finally:
             if changed:
                 self.states.write_all(changed)
         self._clock.absorb(highest)
         if missing and not are_loaded:
-            decide_them = partial(self._accept_all, missing, taken, last, respond, token, are_loaded=True)
-            self._loading.bring([accept.key for _, accept in missing], decide_them)
+            accept_loaded = partial(self._accept_all, missing, result, last_ticket, respond, token, are_loaded=True)
+            self._loader.load_keys([accept.key for _, accept in missing], accept_loaded)
             return
-        for place, accept in missing:
-            left.append(place)
-            self.handle(accept, _told_nobody, 0)
-        self._reply(last, respond, token, taken)
+        for index, accept in missing:
+            omitted.append(index)
+            self.handle(accept, _discard_reply, 0)
+        self._reply(last_ticket, respond, token, result)
 
-    def handle_prepares(self, many: PrepareMany, respond: Respond, token: int) -> None:
+    def handle_prepares(self, batch: PrepareMany, respond: Respond, token: int) -> None:
         """Decides each of the prepares, once all their keys are in memory; one reply follows when all that was promised
         is on disk.
 
         Left out are those that are refused, and those where something is there that has a say in what is written.
         """
-        missing = [prepare.key for prepare in many.prepares if self._cache.get(prepare.key) is None]
-        self._loading.bring(missing, partial(self._promise_all, many, respond, token))
+        missing = [prepare.key for prepare in batch.prepares if self._cache.get(prepare.key) is None]
+        self._loader.load_keys(missing, partial(self._promise_all, batch, respond, token))
 
-    def _promise_all(self, many: PrepareMany, respond: Respond, token: int) -> None:
-        prepares = many.prepares
-        summaries = [summary_of(None, NONE)] * len(prepares) if many.wants_summaries else None
-        last = highest = 0
-        left: list[int] = []
-        changed: list[Changed] = []
-        bars = self._fitness.bars
+    def _promise_all(self, batch: PrepareMany, respond: Respond, token: int) -> None:
+        prepares = batch.prepares
+        summaries = [summary_of(None, NONE)] * len(prepares) if batch.wants_summaries else None
+        last_ticket = highest = 0
+        omitted: list[int] = []
+        changed: list[StateChange] = []
+        flags = self._health.flags
         credible_max = self._clock.credible_max
         decide = self._acceptor.prepare
         ticket = self._commits.open_batch
-        for place, prepare in enumerate(prepares):
+        for index, prepare in enumerate(prepares):
             key = prepare.key
             ballot = prepare.ballot
             entry = self._cache.get(prepare.key)
-            if entry is None or ballot >= credible_max or (bars and self._why_not(prepare)):
-                left.append(place)
+            if entry is None or ballot >= credible_max or (flags and self._rejection_reason(prepare)):
+                omitted.append(index)
                 continue
             highest = max(highest, ballot)
             before = entry.state
@@ -212,38 +212,38 @@ class Replica:
                 entry.ticket = ticket
                 changed.append((key, entry, before.record, decision))
             if is_plain_promise(decision.reply):
-                last = max(last, entry.ticket)
+                last_ticket = max(last_ticket, entry.ticket)
                 if summaries is not None:
-                    summaries[place] = summary_of(before.record, before.watermark)
+                    summaries[index] = summary_of(before.record, before.watermark)
             else:
-                left.append(place)
+                omitted.append(index)
         if changed:
             self.states.write_all(changed)
         self._clock.absorb(highest)
-        self._reply(last, respond, token, PromisedMany(left, summaries))
+        self._reply(last_ticket, respond, token, PromisedMany(omitted, summaries))
 
-    def _why_not(self, request: ReplicaRequest) -> str | None:
+    def _rejection_reason(self, request: ReplicaRequest) -> str | None:
         """Why it takes no part in this now. A promise needs no room to speak of; whether an accept does depends on what
         is in memory."""
-        needs_no_room = type(request) is Prepare
+        needs_no_space = type(request) is Prepare
         if type(request) is Accept:
             held = self.peek(request.key)
-            needs_no_room = not needs_room(request.key, request.record, None if held is None else held.record)
+            needs_no_space = not needs_room(request.key, request.record, None if held is None else held.record)
         partition = self._trees.partition_of(request.key)
-        return self._fitness.why_not(partition, type(request) is Read, not needs_no_room)
+        return self._health.partition_rejection(partition, type(request) is Read, not needs_no_space)
 
-    def _how_accepts_are_decided(self) -> Callable[[ReplicaState, Accept], Decision]:
-        return self._accept_gated if self.gates.are_any else self._acceptor.accept
+    def _accept_function(self) -> Callable[[ReplicaState, Accept], Decision]:
+        return self._accept_with_barriers if self.barriers.is_active else self._acceptor.accept
 
-    def vouched_for(self, key: bytes) -> ReplicaState | None:
+    def peek_readable(self, key: bytes) -> ReplicaState | None:
         """The key's state if this replica can vouch for it at once: it takes part, and what it holds is on disk."""
-        if self._fitness.bars:
+        if self._health.flags:
             return None
         return self.peek_committed(key)
 
     def handle_digest_read(self, digest_read: DigestRead, respond: Respond, token: int) -> None:
         """Tells the ballots of what it can vouch for at once."""
-        states = map(self.vouched_for, digest_read.keys)
+        states = map(self.peek_readable, digest_read.keys)
         respond(token, Digests([UNSEEN if state is None else state.ballot for state in states]))
 
     def peek(self, key: bytes) -> ReplicaState | None:
@@ -256,14 +256,14 @@ class Replica:
         entry = self._cache.get(key)
         if entry is not None:
             return entry.state
-        return ReplicaState() if self._cache.ever_held.is_new(key) else None
+        return ReplicaState() if self._cache.key_filter.is_new(key) else None
 
     def peek_committed(self, key: bytes) -> ReplicaState | None:
         """The state in memory if it is on disk too: what a read may show without waiting."""
         entry = self._cache.get(key)
         return entry.state if entry is not None and entry.ticket <= self._commits.committed else None
 
-    def _decide(self, request: Prepare | Accept, entry: Entry) -> PeerReply:
+    def _decide(self, request: Prepare | Accept, entry: CacheEntry) -> PeerReply:
         """The reply, which may be sent after the commit of the entry's ticket."""
         state = entry.state
         highest = max(request.record.ballot, request.next_ballot) if type(request) is Accept else request.ballot  # type: ignore[union-attr]
@@ -273,7 +273,7 @@ class Replica:
         if type(request) is Accept:
             if request.record.weak:
                 self.weak_accepts[self._trees.partition_of(request.key)] += 1
-            decision = self._how_accepts_are_decided()(state, request)
+            decision = self._accept_function()(state, request)
         else:
             assert type(request) is Prepare
             decision = self._acceptor.prepare(state, request)
@@ -281,16 +281,16 @@ class Replica:
             self.states.write(request.key, entry, state.record, decision)
         return decision.reply
 
-    def _accept_gated(self, state: ReplicaState, request: Accept) -> Decision:
+    def _accept_with_barriers(self, state: ReplicaState, request: Accept) -> Decision:
         """An accept while a floor is being raised somewhere: what is as old is refused, or is the end of that."""
         partition = self._trees.partition_of(request.key)
         ballot = request.record.ballot
-        refusal = self._acceptor.sealed(state, request, self.gates.sealed(partition))
+        refusal = self._acceptor.sealed(state, request, self.barriers.committed_ballot(partition))
         if refusal is not None:
             return refusal
         decision = self._acceptor.accept(state, request)
         if decision.state.record is not state.record:
-            self.gates.note(partition, ballot, "a write as old as the floor came late")
+            self.barriers.note_write(partition, ballot, "a write as old as the floor came late")
         return decision
 
     def _reply(self, ticket: int, respond: Respond, token: int, reply: PeerReply) -> None:
@@ -304,27 +304,31 @@ class Replica:
         row may be gone, and it must not look absent."""
         try:
             while True:
-                whole_before = self.relearning.made_whole
+                repaired_before = self.restorer.repaired_count
                 page = await self._engine.scan(
                     request.prefix, request.after, request.limit, request.values, SCAN_VALUE_BYTES_MAX
                 )
-                if self.relearning.made_whole == whole_before:
+                if self.restorer.repaired_count == repaired_before:
                     break  # else one may have been read without its row that is out of quarantine by now
         except StorageError as error:
             log.error("a listing met a damaged record", prefix=repr(request.prefix), error=str(error))
             return Unhealthy(str(error))
-        last = None if page.complete or not page.entries else page.entries[-1].key
-        for key, reason in self.states.damaged.items():
-            if key.startswith(request.prefix) and key > (request.after or b"") and (last is None or key <= last):
+        last_ticket = None if page.complete or not page.entries else page.entries[-1].key
+        for key, reason in self.states.corrupt.items():
+            if (
+                key.startswith(request.prefix)
+                and key > (request.after or b"")
+                and (last_ticket is None or key <= last_ticket)
+            ):
                 return Unhealthy(reason)
         return Scanned(page.entries, page.complete)
 
 
-def _told_nobody(token: int, reply: PeerReply) -> None:
+def _discard_reply(token: int, reply: PeerReply) -> None:
     """Whoever asked has been answered."""
 
 
-def _held(record: Record | None, value: bool) -> Held:
+def _read_reply(record: Record | None, value: bool) -> Held:
     if value or record is None or record.value is None:
         return Held(record, False)
     return Held(record.without_value(), True)

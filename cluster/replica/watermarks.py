@@ -14,50 +14,52 @@ from collections.abc import Callable, Mapping
 from kvstore.storage.ballot import NONE
 from kvstore.storage.record import ReplicaState
 
-_FLOOR = "floor/"
-_PROMISE = "promise/"
+_WATERMARK_PREFIX = "floor/"
+_PROMISE_PREFIX = "promise/"
 
 
 class PartitionWatermarks:
     """The marks of this node's partitions."""
 
-    def __init__(self, partition_of: Callable[[bytes], int], facts: Mapping[str, bytes]) -> None:
+    def __init__(self, partition_of: Callable[[bytes], int], metadata: Mapping[str, bytes]) -> None:
         """facts: what is on disk."""
         self._partition_of = partition_of
-        self.floors = _numbers(facts, _FLOOR)
+        self.gc_watermarks = _read_ballots(metadata, _WATERMARK_PREFIX)
         """Partition -> floor; absent is NONE."""
-        self.promises = _numbers(facts, _PROMISE)
+        self.promises = _read_ballots(metadata, _PROMISE_PREFIX)
         """Partition -> promise; absent is NONE."""
 
-    def put_on(self, key: bytes, state: ReplicaState) -> ReplicaState:
+    def apply(self, key: bytes, state: ReplicaState) -> ReplicaState:
         """The key's state with its partition's marks; identical (`is`) where they say nothing new."""
-        if not self.floors and not self.promises:
+        if not self.gc_watermarks and not self.promises:
             return state
         partition = self._partition_of(key)
         promised = max(state.promised, self.promises.get(partition, NONE))
-        floor = state.watermark
+        watermark = state.watermark
         if state.record is None:
-            floor = max(floor, self.floors.get(partition, NONE))
-            promised = max(promised, floor)
-        if (promised, floor) == (state.promised, state.watermark):
+            watermark = max(watermark, self.gc_watermarks.get(partition, NONE))
+            promised = max(promised, watermark)
+        if (promised, watermark) == (state.promised, state.watermark):
             return state
-        return ReplicaState(promised, state.record, floor)
+        return ReplicaState(promised, state.record, watermark)
 
-    def raise_floor(self, partition: int, ballot: int) -> tuple[str, bytes]:
+    def raise_watermark(self, partition: int, ballot: int) -> tuple[str, bytes]:
         """The new floor, and the fact that must go to disk with what it stands for."""
-        self.floors[partition] = max(ballot, self.floors.get(partition, NONE))
-        return _FLOOR + str(partition), str(self.floors[partition]).encode()
+        self.gc_watermarks[partition] = max(ballot, self.gc_watermarks.get(partition, NONE))
+        return _WATERMARK_PREFIX + str(partition), str(self.gc_watermarks[partition]).encode()
 
     def raise_promise(self, partition: int, ballot: int) -> tuple[str, bytes]:
         """The new promise, and the fact that must be on disk before anybody is told."""
         self.promises[partition] = max(ballot, self.promises.get(partition, NONE))
-        return _PROMISE + str(partition), str(self.promises[partition]).encode()
+        return _PROMISE_PREFIX + str(partition), str(self.promises[partition]).encode()
 
     def clear(self, partition: int) -> list[tuple[str, bytes]]:
         """This node holds the partition no longer; the facts that say so."""
-        kinds = ((_FLOOR, self.floors), (_PROMISE, self.promises))
-        return [(prefix + str(partition), b"") for prefix, marks in kinds if marks.pop(partition, None) is not None]
+        kinds = ((_WATERMARK_PREFIX, self.gc_watermarks), (_PROMISE_PREFIX, self.promises))
+        return [(prefix + str(partition), b"") for prefix, ballots in kinds if ballots.pop(partition, None) is not None]
 
 
-def _numbers(facts: Mapping[str, bytes], prefix: str) -> dict[int, int]:
-    return {int(name[len(prefix) :]): int(value) for name, value in facts.items() if value and name.startswith(prefix)}
+def _read_ballots(metadata: Mapping[str, bytes], prefix: str) -> dict[int, int]:
+    return {
+        int(name[len(prefix) :]): int(value) for name, value in metadata.items() if value and name.startswith(prefix)
+    }

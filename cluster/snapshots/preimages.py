@@ -89,7 +89,7 @@ class Cuts:
         self._folder = folder
         self._now_s = parts.context.clock.monotonic_s
         self._cuts: dict[str, Cut] = {}
-        self._keepers = parts.replica.states.keepers
+        self._keepers = parts.replica.states.preimage_hooks
         self.saved_ms = 0
         """When it last heard that a backup was made; Unix time."""
 
@@ -107,7 +107,7 @@ class Cuts:
             self._drop(name)
             self.saved_ms = self._parts.context.ballots.now_ms() if request.is_saved else self.saved_ms
             respond(token, Noted())
-        elif reason := fitness.why_no_reads():
+        elif reason := fitness.read_rejection():
             self._drop(name)
             respond(token, Unhealthy(reason))
         elif not isinstance(request, Resume) and request.epoch != self._parts.topology().epoch:
@@ -163,7 +163,7 @@ class Cuts:
     async def _resumed(self) -> Noted:
         parts = self._parts
         sample = next(filter(parts.holds_partition, range(parts.trees.partitions)), 0)
-        values, _ = await parts.engine.estimate_size(*parts.trees.places_of(sample))
+        values, _ = await parts.engine.estimate_size(*parts.trees.partition_bounds(sample))
         return Noted(values * parts.trees.partitions)
 
     async def _page(self, cut: Cut, after: bytes) -> PeerReply:
@@ -175,7 +175,7 @@ class Cuts:
 
     def _standing(self) -> object:
         """Changes where rows may come or go by another way than accepts."""
-        return self._parts.topology().epoch, self._parts.replica.relearning.changes
+        return self._parts.topology().epoch, self._parts.replica.restorer.changes
 
     def _drop(self, name: str) -> None:
         if (cut := self._cuts.pop(name, None)) is not None:

@@ -95,7 +95,7 @@ class Restoring:
         clock = self._context.ballots
         if part.version >= clock.credible_max:
             raise Refusal("The backup is more than a year ahead of this cluster's clocks; set those right")
-        if reason := self._parts.health.why_no_writes(needs_room=True):
+        if reason := self._parts.health.write_rejection(needs_space=True):
             raise TooFew(reason)
         clock.absorb(part.version)
         ballots = clock.ticks(ENTRIES_MAX)  # before the mark is read: a late part loses against what follows the end

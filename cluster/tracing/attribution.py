@@ -14,20 +14,20 @@ from itertools import pairwise, takewhile
 import msgspec
 from msgspec.structs import replace
 
-from kvstore.cluster.link.span_recorder import FORWARD, HERE, LONG_S, Keys, Wait
+from kvstore.cluster.link.span_recorder import FORWARD, LONG_WAIT_S, THIS_NODE, RecordedWait, TracedKeys
 from kvstore.cluster.protocol.trace_messages import Cause, Span
 
-MOMENT_S = 0.005
+SAME_TICK_S = 0.005
 """What ends within so long may have ended in one turn of the loop, in any order."""
-GIVEN_UP_S = 0.25
+FORWARD_TIMEOUT_S_MIN = 0.25
 """No primary is given up on sooner."""
-MOST = 0.8
+GAP_COVERAGE_MIN = 0.8
 """Of a gap between two waits, what a third must cover to explain it."""
-ALIKE = 0.25
+SLOW_LINK_FRACTION = 0.25
 """Of the time on the slowest link, what another must take to be slow too."""
 
 
-class Share(msgspec.Struct, frozen=True):
+class TimeShare(msgspec.Struct, frozen=True):
     """The part of a request's time that has one cause at one node."""
 
     cause: Cause
@@ -37,91 +37,99 @@ class Share(msgspec.Struct, frozen=True):
     ms: float
 
 
-def critical_path(waits: Sequence[Wait], keys: Keys, from_s: float, to_s: float) -> set[Wait]:
+def critical_path(waits: Sequence[RecordedWait], keys: TracedKeys, from_s: float, to_s: float) -> set[RecordedWait]:
     """Those of a node's waits that its work on these keys waited for in that time."""
-    own = sorted((wait for wait in waits if wait.is_for(keys)), key=lambda wait: wait.ended_s)
+    own = sorted((wait for wait in waits if wait.involves(keys)), key=lambda wait: wait.end_s)
     if keys is None:  # other requests' waits end all the time, and would hide a primary that was given up on
-        unanswered = [wait for wait in own if wait.what == FORWARD and wait.ended_s > to_s]
-        least_s = max(GIVEN_UP_S, MOST * (to_s - from_s))
-        own = [wait for wait in unanswered if wait.within_s(from_s, to_s) > least_s] or own
-    others = [wait for wait in waits if wait.node_id == HERE and not wait.is_for(keys)]
+        unanswered = [wait for wait in own if wait.label == FORWARD and wait.end_s > to_s]
+        min_overlap_s = max(FORWARD_TIMEOUT_S_MIN, GAP_COVERAGE_MIN * (to_s - from_s))
+        own = [wait for wait in unanswered if wait.overlap_s(from_s, to_s) > min_overlap_s] or own
+    others = [wait for wait in waits if wait.node_id == THIS_NODE and not wait.involves(keys)]
     path = set()
     ended = list(own)
     at_s = to_s
     while at_s > from_s:
-        while ended and (ended[-1].ended_s > at_s or ended[-1] in path):
+        while ended and (ended[-1].end_s > at_s or ended[-1] in path):
             ended.pop()
-        gap_from_s = ended[-1].ended_s if ended else from_s
-        if at_s - gap_from_s > LONG_S:
-            path.update(_across(own, others, gap_from_s, at_s))
+        gap_from_s = ended[-1].end_s if ended else from_s
+        if at_s - gap_from_s > LONG_WAIT_S:
+            path.update(_explain_gap(own, others, gap_from_s, at_s))
         if not ended:
             break
-        last = ended[-1] if keys is not None else _likeliest(ended, from_s)
+        last = ended[-1] if keys is not None else _likeliest_wait(ended, from_s)
         path.add(last)
-        at_s = last.began_s
+        at_s = last.start_s
     return path
 
 
-def _across(own: Sequence[Wait], others: Sequence[Wait], from_s: float, to_s: float) -> list[Wait]:
+def _explain_gap(
+    own: Sequence[RecordedWait], others: Sequence[RecordedWait], from_s: float, to_s: float
+) -> list[RecordedWait]:
     """What explains a time in which nothing of its own ended, if anything does: the disk, which had to finish with
     others first; else what was given up on; else a disk that was slow all that time."""
-    before = [[wait] for wait in others if wait.ended_s <= to_s]
-    slow_disk = [wait for wait in others if wait.within_s(from_s, to_s) > LONG_S]
-    for suspects in (*before, *([wait] for wait in own), slow_disk):
-        if sum(wait.within_s(from_s, to_s) for wait in suspects) >= MOST * (to_s - from_s):
-            return suspects
+    before = [[wait] for wait in others if wait.end_s <= to_s]
+    slow_disk = [wait for wait in others if wait.overlap_s(from_s, to_s) > LONG_WAIT_S]
+    for candidates in (*before, *([wait] for wait in own), slow_disk):
+        if sum(wait.overlap_s(from_s, to_s) for wait in candidates) >= GAP_COVERAGE_MIN * (to_s - from_s):
+            return candidates
     return []
 
 
-def _likeliest(ended: Sequence[Wait], from_s: float) -> Wait:
+def _likeliest_wait(ended: Sequence[RecordedWait], from_s: float) -> RecordedWait:
     """Without a key to go by, a long wait that ended at about that moment is a better guess than a short one."""
     last = ended[-1]
-    together = takewhile(lambda wait: wait.ended_s > last.ended_s - MOMENT_S, reversed(ended))
-    return next((wait for wait in together if from_s <= wait.began_s < wait.ended_s - LONG_S), last)
+    simultaneous = takewhile(lambda wait: wait.end_s > last.end_s - SAME_TICK_S, reversed(ended))
+    return next((wait for wait in simultaneous if from_s <= wait.start_s < wait.end_s - LONG_WAIT_S), last)
 
 
-def shares_of(whole: Span) -> list[Share]:
+def time_shares(root: Span) -> list[TimeShare]:
     """All of its time, each moment counted once; the largest first."""
-    moments = {at for _, span in walk(whole) for at in (span.start_ms, span.end_ms)}
+    boundaries = {at for _, span in walk(root) for at in (span.start_ms, span.end_ms)}
     spent: dict[tuple[Cause, str, str | None], float] = defaultdict(float)
-    for start_ms, end_ms in pairwise(sorted(at for at in moments if whole.start_ms <= at <= whole.end_ms)):
-        around, span = _innermost(whole, whole, start_ms)
-        spent[span.cause, span.node, around.node if span.cause is Cause.NETWORK else None] += end_ms - start_ms
-    return sorted((Share(*whose, round(ms, 3)) for whose, ms in spent.items()), key=lambda share: -share.ms)
+    for start_ms, end_ms in pairwise(sorted(at for at in boundaries if root.start_ms <= at <= root.end_ms)):
+        parent, span = _innermost(root, root, start_ms)
+        spent[span.cause, span.node, parent.node if span.cause is Cause.NETWORK else None] += end_ms - start_ms
+    return sorted((TimeShare(*owner, round(ms, 3)) for owner, ms in spent.items()), key=lambda share: -share.ms)
 
 
-def node_to_blame(shares: Sequence[Share], coordinator: str) -> str:
+def slowest_node(shares: Sequence[TimeShare], coordinator: str) -> str:
     """That of the largest share; but a far primary is at one end of several slow links, whoever is at the other."""
     largest = shares[0]
-    links = [{one.node, one.asked_by} for one in shares if one.asked_by and one.ms >= ALIKE * largest.ms]
+    links = [
+        {share.node, share.asked_by}
+        for share in shares
+        if share.asked_by and share.ms >= SLOW_LINK_FRACTION * largest.ms
+    ]
     if largest.asked_by and len(links) > 1:
         ends = [end for end in (largest.node, largest.asked_by) if all(end in link for link in links)]
         return min(ends, key=lambda end: end == coordinator, default=largest.node)
     return largest.node
 
 
-def _innermost(around: Span, span: Span, at_ms: float) -> tuple[Span, Span]:
-    within = [one for one in span.spans if one.awaited and one.start_ms <= at_ms < one.end_ms]
+def _innermost(parent: Span, span: Span, at_ms: float) -> tuple[Span, Span]:
+    children = [child for child in span.spans if child.awaited and child.start_ms <= at_ms < child.end_ms]
     # A process that stands still does not notice that its disk or its peer is done.
-    first = min(within, key=lambda one: (one.cause is not Cause.STALL, one.end_ms), default=None)
-    return (around, span) if first is None else _innermost(span, first, at_ms)
+    first = min(children, key=lambda child: (child.cause is not Cause.STALL, child.end_ms), default=None)
+    return (parent, span) if first is None else _innermost(span, first, at_ms)
 
 
 def walk(span: Span, depth: int = 0) -> Iterator[tuple[int, Span]]:
     """It and all within it, each with how deep it lies."""
     yield depth, span
-    for one in span.spans:
-        yield from walk(one, depth + 1)
+    for child in span.spans:
+        yield from walk(child, depth + 1)
 
 
-def moved(span: Span, by_ms: float) -> Span:
+def shift_span(span: Span, by_ms: float) -> Span:
     """The same so much later, to the microsecond."""
     start_ms = round(span.start_ms + by_ms, 3)
     end_ms = round(span.end_ms + by_ms, 3)
-    return replace(span, start_ms=start_ms, end_ms=end_ms, spans=tuple(moved(one, by_ms) for one in span.spans))
+    return replace(
+        span, start_ms=start_ms, end_ms=end_ms, spans=tuple(shift_span(child, by_ms) for child in span.spans)
+    )
 
 
-def cut(span: Span, from_ms: float) -> Span:
+def clip_span(span: Span, from_ms: float) -> Span:
     """The same without what lies before that moment."""
-    spans = tuple(cut(one, from_ms) for one in span.spans if one.end_ms > from_ms)
+    spans = tuple(clip_span(child, from_ms) for child in span.spans if child.end_ms > from_ms)
     return replace(span, start_ms=max(span.start_ms, from_ms), spans=spans)

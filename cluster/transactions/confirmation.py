@@ -46,7 +46,7 @@ class IntentChecker:
         own_id = self._parts.node_id
         replicas = topology.replicas_of(key)
         votes = topology.votes_of(key)
-        own = self._parts.replica.vouched_for(key) if own_id in replicas else None
+        own = self._parts.replica.peek_readable(key) if own_id in replicas else None
         is_here = own is not None and outcome.record is not None and own.ballot == outcome.record.ballot
         counted = [own_id] if is_here else []
         peers: list[int] = []

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from kvstore.cluster.coordination.coordinator import Coordinator
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.coordination.writing.intent_waiters import IntentWaitQueue, IntentWaitQueues
-from kvstore.cluster.link.transport import ask
+from kvstore.cluster.link.transport import send_request
 from kvstore.cluster.model.changes import SETTLE
 from kvstore.cluster.model.intents import (
     BUSY,
@@ -233,7 +233,7 @@ class Transactions:
         for key, needed in [(register, topology.majority), *((key, request.needed) for key, _ in request.edits)]:
             alive = writable(node_ids := topology.replicas_of(key))
             if (got := topology.votes_of(key)(alive)) < min(needed, topology.n):
-                if request.only_deletes and alive != writable(node_ids, needs_room=False):
+                if request.only_deletes and alive != writable(node_ids, needs_space=False):
                     return NoDiskSpace("the disks of its replicas are full, and take only plain deletions")
                 return Unavailable(needed, got, topology.names(alive))
         return None
@@ -304,7 +304,7 @@ class Transactions:
         can_answer = self._context.peer_health.protocols.get(node_id, 0) >= EDITING_PROTOCOL and transport.is_alive(
             node_id
         )
-        return can_answer and await ask(transport, node_id, AskRunning(attempt.number), ASK_S) == Running(True)
+        return can_answer and await send_request(transport, node_id, AskRunning(attempt.number), ASK_S) == Running(True)
 
     async def run(self) -> None:
         """Finishes, for ever, what was committed by coordinators that died then, at keys that nobody asks for."""

@@ -12,7 +12,7 @@ from contextlib import suppress
 from msgspec.structs import replace
 
 from kvstore.cluster.coordination.services import NodeServices
-from kvstore.cluster.membership.topology import Phase
+from kvstore.cluster.membership.topology import ChangePhase
 from kvstore.cluster.model.changes import OLDEST
 from kvstore.cluster.protocol.messages import PeerReply, Unhealthy
 from kvstore.cluster.protocol.watch_messages import Follow, Note, Notes
@@ -47,8 +47,10 @@ class ChangeLog:
         """There is a new topology. What is streamed here is no news, and what is written meanwhile others note, too."""
         topology = self._parts.topology()
         node_id = self._parts.node_id
-        is_streaming = topology.move is not None and topology.move.phase is Phase.STREAMING
-        self._gaining = {one for one in topology.moving if is_streaming and node_id not in topology.homes[one]}
+        is_streaming = topology.change is not None and topology.change.phase is ChangePhase.STREAMING
+        self._gaining = {
+            one for one in topology.moving_partitions if is_streaming and node_id not in topology.owners[one]
+        }
 
     def add(self, key: bytes, before: Record | None, record: Record, ticket: int) -> None:
         """The record has taken the other's place, and is on disk with that commit."""
@@ -79,7 +81,7 @@ class ChangeLog:
 
     def _rank_of_nothing(self, key: bytes) -> int:
         """That of the tombstone which an absent key is given to bear a fence or an intent."""
-        return 2 * max(self._parts.watermarks.put_on(key, ReplicaState()).watermark, OLDEST) + 1
+        return 2 * max(self._parts.watermarks.apply(key, ReplicaState()).watermark, OLDEST) + 1
 
     async def answer(self, follow: Follow) -> PeerReply:
         """The notes that it asks for."""

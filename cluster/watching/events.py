@@ -96,5 +96,5 @@ def purged(notes: Sequence[Note]) -> Record:
 
 def are_witnesses(topology: Topology, node_ids: Collection[int]) -> bool:
     """Whether no record can be chosen without one of these members."""
-    every_set = {one for sets in topology.sets for one in sets}
+    every_set = {one for sets in topology.replica_sets for one in sets}
     return all(sum(node_id not in node_ids for node_id in one) < majority(len(one)) for one in every_set)

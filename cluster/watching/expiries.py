@@ -26,7 +26,7 @@ PAGE_S = 20.0
 
 async def find_expiring(parts: NodeServices, asked: AskExpiring) -> PeerReply:
     """A replica's answer."""
-    if (reason := parts.health.why_no_reads()) is not None:
+    if (reason := parts.health.read_rejection()) is not None:
         return Unhealthy(reason)
     try:
         found = await parts.engine.expiring(asked.prefix, asked.after, asked.from_ms, asked.until_ms, PAGE_KEYS)

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 
 from kvstore.cluster.coordination.reading.sizes import ValueSizes
 from kvstore.cluster.coordination.services import NodeServices
-from kvstore.cluster.link.transport import ask
+from kvstore.cluster.link.transport import send_request
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import Found, ReadOutcome, ReadRequest
 from kvstore.cluster.protocol.messages import PeerResult, Request
@@ -46,7 +46,7 @@ class Asking:
 
     async def ask(self, node_id: int, request: Request, timeout_s: float = READ_S) -> PeerResult:
         """What that member answers."""
-        return await ask(self.parts.context.transport, node_id, request, timeout_s)
+        return await send_request(self.parts.context.transport, node_id, request, timeout_s)
 
     async def first_that_fit(self, keys: Sequence[bytes]) -> Sequence[bytes]:
         """Return the leading keys whose values may be held in memory together, one key at least."""

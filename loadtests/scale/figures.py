@@ -9,9 +9,16 @@ from itertools import chain
 
 import msgspec
 
-from kvstore.cluster.link.frames import LENGTH_BYTES, Replies, Requests, encode
+from kvstore.cluster.link.frames import LENGTH_BYTES, ReplyFrame, RequestFrame, encode
 from kvstore.cluster.membership.failure_detector import HEARTBEAT_INTERVAL_S
-from kvstore.cluster.membership.topology import Member, Move, Phase, Placement, Topology, encode_topology
+from kvstore.cluster.membership.topology import (
+    ChangePhase,
+    Member,
+    MembershipChange,
+    Placement,
+    Topology,
+    encode_topology,
+)
 from kvstore.cluster.model.placement import rearranged, replica_set
 from kvstore.cluster.protocol.heartbeat_messages import Alive, Heartbeat, Remembered
 from kvstore.cluster.rebalancing.outcomes import Plan, Share, Transfer
@@ -57,7 +64,10 @@ class Figures:
         """Of those frames."""
         beat = Heartbeat(EPOCH_MS, LARGE, 0, self.nodes - 1, ID, BALLOT_MAX)
         alive = Alive(EPOCH_MS, LARGE, 0, Remembered(ID, LARGE), BALLOT_MAX)
-        frames = Requests(EPOCH, LARGE, LARGE, [(LARGE, beat)]), Replies(EPOCH, [(LARGE, alive)], BALLOT_MAX, LARGE)
+        frames = (
+            RequestFrame(EPOCH, LARGE, LARGE, [(LARGE, beat)]),
+            ReplyFrame(EPOCH, [(LARGE, alive)], BALLOT_MAX, LARGE),
+        )
         return self.frames_per_s * sum(LENGTH_BYTES + len(encode(frame)) for frame in frames) / len(frames)
 
 
@@ -125,5 +135,7 @@ def _topology(names: list[str], before: Sets, after: Sets) -> Topology:
         return tuple(tuple(node_ids[name] for name in one) for one in sets)
 
     steps = (f"join {names[-1]}",)
-    move = Move(EPOCH, steps, Phase.STREAMING, tuple(electorate), members, REPLICAS, placement(after), (joining,))
+    move = MembershipChange(
+        EPOCH, steps, ChangePhase.STREAMING, tuple(electorate), members, REPLICAS, placement(after), (joining,)
+    )
     return Topology(ID, EPOCH, members, REPLICAS, len(before), placement(before), move)

@@ -14,9 +14,9 @@ from dataclasses import dataclass, replace
 from multiprocessing import get_context
 from zlib import crc32
 
-from kvstore.cluster.membership.epochs import begun
-from kvstore.cluster.membership.steps import Join, Leave, Replace, Step
-from kvstore.cluster.membership.topology import Member, Phase, Topology, decode_topology
+from kvstore.cluster.membership.epochs import begin_change
+from kvstore.cluster.membership.steps import Join, Leave, MembershipStep, Replace
+from kvstore.cluster.membership.topology import ChangePhase, Member, Topology, decode_topology
 from kvstore.cluster.rebalancing.epoch_metadata import TOPOLOGY
 from kvstore.cluster.rebalancing.stream import STREAMED
 from kvstore.cluster.rebalancing.topology_register import CELL, _cell_of, _decode_votes
@@ -47,7 +47,7 @@ class Change:
     """What is to be done to a cluster of so many nodes."""
 
     nodes: int
-    steps: tuple[Step, ...]
+    steps: tuple[MembershipStep, ...]
     is_aborted: bool = False
     """In the middle of its stream."""
     dead: str = ""
@@ -55,10 +55,10 @@ class Change:
     parties: tuple[str, ...] = PARTIES
 
     @property
-    def phases(self) -> tuple[Phase, ...]:
+    def phases(self) -> tuple[ChangePhase, ...]:
         """Those that are its own."""
-        back = (Phase.RETURNING, Phase.ABORTED)
-        return back if self.is_aborted else tuple(phase for phase in Phase if phase not in back)
+        back = (ChangePhase.RETURNING, ChangePhase.ABORTED)
+        return back if self.is_aborted else tuple(phase for phase in ChangePhase if phase not in back)
 
     @property
     def moments(self) -> list[str]:
@@ -107,10 +107,10 @@ class Crash:
     def _machine_of(self, party: str) -> Machine:
         machines = self._world.machines
         waiting = [Member(machine.name, -1, ADDRESS, FIRST_PORT + machine.host) for machine in machines]
-        first = begun(self._world.topology, self._change.steps, waiting, ())
-        pairs = [(set(old), set(new)) for old, new in zip(first.homes, first.move.placement, strict=True)]
+        first = begin_change(self._world.topology, self._change.steps, waiting, ())
+        pairs = [(set(old), set(new)) for old, new in zip(first.owners, first.change.placement, strict=True)]
         node_ids = {
-            "driver": first.electorate[0],
+            "driver": first.voters[0],
             "gainer": max(node_id for old, new in pairs for node_id in new - old),
             "loser": max((node_id for old, new in pairs for node_id in old - new), default=None),
         }
@@ -138,11 +138,11 @@ class Crash:
         if self._is_lost:
             await self._recover()
         elif self._stays_dead:
-            await until(lambda: world.topology.move is None, PATIENCE_S, 0.1)
+            await until(lambda: world.topology.change is None, PATIENCE_S, 0.1)
             await self._abort()
-        await world.until(lambda: world.topology.move is None, END_S, "the change ends")
-        if not self._stays_dead and world.topology.last_move.phase is not change.phases[-1]:
-            raise Violation(f"the change is {world.topology.last_move.phase}, and was not meant to be")
+        await world.until(lambda: world.topology.change is None, END_S, "the change ends")
+        if not self._stays_dead and world.topology.last_change.phase is not change.phases[-1]:
+            raise Violation(f"the change is {world.topology.last_change.phase}, and was not meant to be")
 
     @property
     def _is_lost(self) -> bool:
@@ -154,7 +154,7 @@ class Crash:
             raise Violation("the majority is lost, and can't be given up")
 
     async def _abort(self) -> None:
-        while self._world.topology.last_move.may_abort and not self._is_lost:
+        while self._world.topology.last_change.may_abort and not self._is_lost:
             await self._operator.abort(self._somebody())
             await asyncio.sleep(0.01)
 
@@ -162,7 +162,9 @@ class Crash:
         return next((one.host for one in self._world.members if one.process and not one.process.is_outside), 0)
 
     def _watch(self, machine: Machine, what: StorageBatch | Topology) -> None:
-        moments = self._moments(machine, what) if isinstance(what, StorageBatch) else {f"{what.last_move.phase}-chosen"}
+        moments = (
+            self._moments(machine, what) if isinstance(what, StorageBatch) else {f"{what.last_change.phase}-chosen"}
+        )
         if self._moment in moments - self._seen:  # before it can tell anybody
             self._world.loop.call_soon(self._kill, context=machine.outside)
         self._seen |= moments
@@ -171,9 +173,9 @@ class Crash:
         facts = batch.metadata
         moments = set()
         if CELL in facts and (following := _cell_of(_decode_votes(facts[CELL])[1].record).following):
-            moments.add(f"{following.last_move.phase}-proposed")
+            moments.add(f"{following.last_change.phase}-proposed")
         if TOPOLOGY in facts and machine in self._victims:
-            moments.add(f"{decode_topology(facts[TOPOLOGY]).last_move.phase}-entered")
+            moments.add(f"{decode_topology(facts[TOPOLOGY]).last_change.phase}-entered")
         if STREAMED in facts:
             moments.add("mid-stream")
         if batch.drop:

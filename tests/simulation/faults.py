@@ -24,8 +24,8 @@ from kvstore.cluster.coordination.writing.batch import ChangeBatch, tell
 from kvstore.cluster.coordination.writing.forwarding import ForwardedWrites
 from kvstore.cluster.coordination.writing.primary import Primary
 from kvstore.cluster.coordination.writing.unprepared import UnpreparedPuts
-from kvstore.cluster.membership.epochs import turned_back
-from kvstore.cluster.membership.topology import Move, Phase, Topology
+from kvstore.cluster.membership.epochs import abort_change
+from kvstore.cluster.membership.topology import ChangePhase, MembershipChange, Topology
 from kvstore.cluster.model.changes import Merge, Put
 from kvstore.cluster.model.intents import Attempt, ResolveIntent, TxnRecord, WriteIntent, decision_of
 from kvstore.cluster.model.locks.state import LockState, acquired, released
@@ -43,7 +43,7 @@ from kvstore.cluster.recovery.startup_check import Verification
 from kvstore.cluster.recovery.state_loss import Recollection
 from kvstore.cluster.repair.tombstone_gc.collector import Floors
 from kvstore.cluster.replica.key_filter import KeyFilter
-from kvstore.cluster.replica.partition_operations import WholePartitions
+from kvstore.cluster.replica.partition_operations import PartitionOperations
 from kvstore.cluster.replica.replica import Replica
 from kvstore.cluster.runtime.ballot_clock import BallotClock
 from kvstore.cluster.transactions.outcomes import TransactionRequest
@@ -262,7 +262,7 @@ def _old_set_alone(self: Joint, node_ids: Collection[int]) -> int:
 
 
 async def _commit_unasked(self: TopologyRegister, topology: Topology, function: Any = lambda cell: cell) -> Cell:
-    if topology.move is None and (following := function(await _change(self, topology)).following):
+    if topology.change is None and (following := function(await _change(self, topology)).following):
         self._learn(following)
     return await _change(self, topology, function)
 
@@ -270,20 +270,20 @@ async def _commit_unasked(self: TopologyRegister, topology: Topology, function: 
 _change = TopologyRegister.change
 
 
-def _is_not_over(self: Move) -> bool:
-    return self.phase not in (Phase.DONE, Phase.RETURNING, Phase.ABORTED)
+def _is_not_over(self: MembershipChange) -> bool:
+    return self.phase not in (ChangePhase.DONE, ChangePhase.RETURNING, ChangePhase.ABORTED)
 
 
 def _turned_back_from_anywhere(topology: Topology) -> Topology:
-    move = topology.move
-    if move.phase is Phase.SWITCHED:
+    move = topology.change
+    if move.phase is ChangePhase.SWITCHED:
         electorate = tuple(node_id for node_id in topology.by_node_id if node_id not in move.joining)
-        before = structs.replace(move, placement=topology.homes, electorate=electorate)
-        topology = structs.replace(topology, placement=move.placement, last_move=before)
-    return turned_back(topology)
+        before = structs.replace(move, placement=topology.owners, voters=electorate)
+        topology = structs.replace(topology, placement=move.placement, last_change=before)
+    return abort_change(topology)
 
 
-async def _drop_nothing(self: WholePartitions, partition: int, limit: int) -> int:
+async def _drop_nothing(self: PartitionOperations, partition: int, limit: int) -> int:
     return 0
 
 
@@ -564,7 +564,7 @@ FAULTS = (
         "copy-taken-for-its-node",
         "a member is who answers at the member's address",
         "nodes that lost nothing recover for ever, and what was written to a copy is read",
-        lambda: [patch("kvstore.cluster.link.handshake.why_turned_away", lambda *_: None)],
+        lambda: [patch("kvstore.cluster.link.handshake.check_caller_identity", lambda *_: None)],
         replace(ROUGH, copies_rate=1.0, duration_s=12.0, clock_offset_max_s=1.0),
     ),
     Fault(
@@ -640,8 +640,8 @@ FAULTS = (
         "once the new replicas alone have counted, there is no way back",
         "what they alone have taken is lost",
         lambda: [
-            patch.object(Move, "may_abort", property(_is_not_over)),
-            patch("kvstore.cluster.membership.epochs.turned_back", _turned_back_from_anywhere),
+            patch.object(MembershipChange, "may_abort", property(_is_not_over)),
+            patch("kvstore.cluster.membership.epochs.abort_change", _turned_back_from_anywhere),
         ],
         scenes.ONE,
         scenes.abort_after_the_last_step,
@@ -658,7 +658,7 @@ FAULTS = (
         "moved-rows-kept",
         "a replica drops the partitions that it holds no longer",
         "their room is never given back",
-        lambda: [patch.object(WholePartitions, "drop", _drop_nothing)],
+        lambda: [patch.object(PartitionOperations, "drop", _drop_nothing)],
         _MOVING,
     ),
     Fault(

@@ -13,8 +13,8 @@ from copy import deepcopy
 from random import Random
 from typing import Any, TypeVar
 
-from kvstore.cluster.link.frames import Home
-from kvstore.cluster.link.handshake import PROTOCOL_VERSION, Identity
+from kvstore.cluster.link.frames import LocalNode
+from kvstore.cluster.link.handshake import PROTOCOL_VERSION, NodeIdentity
 from kvstore.cluster.membership.topology import Member, Topology
 from kvstore.cluster.node import ClusterNode
 from kvstore.cluster.runtime.tasks import Tasks
@@ -101,7 +101,7 @@ class Process:
         run = f"{engine.incarnation}.{random.getrandbits(64):x}"
         self.node_id = -1
         self.topology = machine.first
-        self.identity = Identity(PROTOCOL_VERSION, self.topology.cluster_id, machine.name, run, "", "")
+        self.identity = NodeIdentity(PROTOCOL_VERSION, self.topology.cluster_id, machine.name, run, "", "")
         self.calls: dict[int, asyncio.Future[Any]] = {}
         self.random = random
         self.is_serving = False
@@ -155,19 +155,19 @@ class Process:
             move_bytes_per_s=options.move_bytes_per_s,
             switch_topology=self._enter,
         )
-        self.home = Home(
+        self.home = LocalNode(
             identity=lambda: self.identity,
             secret=b"",
             clock=self.clock,
             random=self.random,
             topology=lambda: self.topology,
-            admit=lambda name, zone: None,
+            check_peer=lambda name, zone: None,
             on_request=self.node.on_request,
-            why_refuse=self._why_refuse,
-            mark=self.node.state_loss.mark,
-            on_replies=self.node.state_loss.peers.told,
-            learn=self.node.adopt_topology,
-            on_knock=self._on_knock,
+            rejection_reason=self._why_refuse,
+            commit_position=self.node.state_loss.mark,
+            on_replies=self.node.state_loss.peers.note_commit_sequence,
+            on_topology=self.node.adopt_topology,
+            on_discovery=self._on_knock,
         )
         commits.start()
         await self.node.load()

@@ -24,10 +24,10 @@ from random import Random
 from typing import Any, Protocol
 
 from kvstore.cluster.link import handshake
-from kvstore.cluster.link.connections import LOST_SENT, LOST_UNSENT, RETRY_S_MAX, RETRY_S_MIN, SILENCE_S_MAX, OnAnswer
-from kvstore.cluster.link.discovery import KNOCK_S
-from kvstore.cluster.link.frames import Home, Replies, Requests, decode_replies, decode_requests, encode
-from kvstore.cluster.link.handshake import Identity
+from kvstore.cluster.link.connections import NOT_SENT, REPLY_LOST, RETRY_S_MAX, RETRY_S_MIN, SILENCE_S_MAX, OnReply
+from kvstore.cluster.link.discovery import DISCOVERY_TIMEOUT_S
+from kvstore.cluster.link.frames import LocalNode, ReplyFrame, RequestFrame, decode_replies, decode_requests, encode
+from kvstore.cluster.link.handshake import NodeIdentity
 from kvstore.cluster.membership.failure_detector import HEARTBEAT_INTERVAL_S, FailureDetector
 from kvstore.cluster.membership.topology import Member, Topology, encode_topology
 from kvstore.cluster.node import ClusterNode
@@ -84,12 +84,12 @@ class Process(Protocol):
     host: int
     node_id: int
     topology: Topology
-    home: Home
+    home: LocalNode
     life: Life
     clock: Clock
     node: ClusterNode
     transport: SimulatedTransport
-    identity: Identity
+    identity: NodeIdentity
     is_copy: bool
 
 
@@ -166,7 +166,13 @@ class Network:
         self.loop.call_at(arrival_s, deliver, *arguments, context=life.context)
 
     async def knock(
-        self, address: str, port: int, identity: Identity, secret: bytes, waits_at: tuple[str, int] | None, tls: None
+        self,
+        address: str,
+        port: int,
+        identity: NodeIdentity,
+        secret: bytes,
+        waits_at: tuple[str, int] | None,
+        tls: None,
     ) -> Topology | str:
         """In place of that of cluster/link/discovery.py."""
         source = host_of(identity.name)
@@ -175,11 +181,11 @@ class Network:
         if target is None:
             return "nobody listens there"
         if target.life.is_paused or not self.is_open(source, host):
-            await asyncio.sleep(KNOCK_S)
+            await asyncio.sleep(DISCOVERY_TIMEOUT_S)
             return "it does not answer in time"
         candidate = waits_at and Member(identity.name, -1, *waits_at)
-        told = target.home.on_knock(identity.cluster_id, candidate) or target.topology
-        await asyncio.sleep(min(4 * self.delay_s(self.links[host, source]), KNOCK_S))
+        told = target.home.on_discovery(identity.cluster_id, candidate) or target.topology
+        await asyncio.sleep(min(4 * self.delay_s(self.links[host, source]), DISCOVERY_TIMEOUT_S))
         return told
 
     def delay_s(self, link: Link) -> float:
@@ -204,7 +210,7 @@ class Connection:
         self._out = network.links[source.host, target.host]
         self._back = network.links[target.host, source.host]
         self._numbers = 0
-        self._in_flight: dict[int, OnAnswer] = {}
+        self._in_flight: dict[int, OnReply] = {}
         self._requests: list[tuple[int, Request]] = []
         self._replies: list[tuple[int, PeerReply]] = []
         self._fastest_ms: int | None = None
@@ -213,7 +219,7 @@ class Connection:
 
     # -- in the life of the source -----------------------------------------------------------------------------
 
-    def send(self, request: Request, on_answer: OnAnswer) -> None:
+    def send(self, request: Request, on_answer: OnReply) -> None:
         """Queues the request; all that is queued in one turn leaves together."""
         self._numbers += 1
         self._in_flight[self._numbers] = on_answer
@@ -237,7 +243,7 @@ class Connection:
             return
         # A real connection tells it once, for its frames neither vanish nor overtake one another.
         news = encode_topology(topology) if topology.epoch > self._target.topology.epoch else b""
-        frame = encode(Requests(topology.epoch, topology.fingerprint, sent_ms, items, news))
+        frame = encode(RequestFrame(topology.epoch, topology.fingerprint, sent_ms, items, news))
         weather = network.weather
         random = network.random
         if weather.lost and random.random() < weather.lost:
@@ -251,7 +257,7 @@ class Connection:
         if weather.doubled and random.random() < weather.doubled:
             again = [item for item in items if isinstance(item[1], _MAY_COME_TWICE)]
             if again:
-                frame = encode(Requests(topology.epoch, topology.fingerprint, sent_ms, again, news))
+                frame = encode(RequestFrame(topology.epoch, topology.fingerprint, sent_ms, again, news))
                 after_s = random.random() ** 3 * DOUBLED_S_MAX
                 network.loop.call_later(after_s, self._requests_arrive, frame, context=target.context)
 
@@ -264,7 +270,7 @@ class Connection:
         for number in numbers:
             on_answer = self._in_flight.pop(number, None)
             if on_answer is not None:
-                safely(on_answer, self._node_id, LOST_SENT)
+                safely(on_answer, self._node_id, REPLY_LOST)
 
     def end(self) -> None:
         """It breaks."""
@@ -276,7 +282,7 @@ class Connection:
         loop = self._network.loop
         node_id = self._node_id
         for on_answer in waiting.values():
-            loop.call_soon(on_answer, node_id, LOST_SENT)
+            loop.call_soon(on_answer, node_id, REPLY_LOST)
         self._source.ended(node_id, self)
 
     def _replies_arrive(self, frame: bytes) -> None:
@@ -288,10 +294,10 @@ class Connection:
         self.heard_s = network.loop.time()
         self._source.heard(node_id)
         replies = decode_replies(frame)
-        self._source.process.node.state_loss.peers.told(node_id, replies.boot, replies.commit_sequence)
+        self._source.process.node.state_loss.peers.note_commit_sequence(node_id, replies.boot, replies.commit_sequence)
         for number, reply in replies.items:
             if type(reply) is WrongEpoch:
-                self._source.process.home.hear_of(reply.topology)
+                self._source.process.home.receive_topology(reply.topology)
             on_answer = self._in_flight.get(number) if has_more(reply) else self._in_flight.pop(number, None)
             if on_answer is not None:
                 safely(on_answer, node_id, reply)
@@ -305,7 +311,7 @@ class Connection:
         requests = decode_requests(frame)
         if self._target.transport.has_parted_from(source):  # all else may come however late: the protocol must bear it
             requests.items[:] = [item for item in requests.items if type(item[1]) is not Heartbeat]
-        self._target.home.hand_on(requests, source.identity.name, self._age_ms(requests.sent_ms), self._respond)
+        self._target.home.dispatch(requests, source.identity.name, self._age_ms(requests.sent_ms), self._respond)
 
     def _age_ms(self, sent_ms: int) -> int:
         """How much longer this frame took than the fastest one, as cluster/link/connections.py has it."""
@@ -326,7 +332,7 @@ class Connection:
         source = self._source.process.life
         if not source.is_alive or not self.is_up:
             return
-        frame = encode(Replies(self._target.topology.epoch, items, *self._target.node.state_loss.mark()))
+        frame = encode(ReplyFrame(self._target.topology.epoch, items, *self._target.node.state_loss.mark()))
         weather = network.weather
         random = network.random
         if weather.lost and random.random() < weather.lost:
@@ -355,7 +361,7 @@ class SimulatedTransport:
         self._pause_s: dict[int, float] = {}
         self._detector = FailureDetector()
         self._alive: set[int] = set()
-        self._let_in: dict[int, Identity] = {}
+        self._let_in: dict[int, NodeIdentity] = {}
 
     def start(self) -> None:
         """Begins to dial and to look who is alive. In the life of the process."""
@@ -381,7 +387,7 @@ class SimulatedTransport:
     def is_alive(self, node_id: int) -> bool:
         return node_id in self._alive
 
-    def send(self, node_id: int, request: Request, on_answer: OnAnswer) -> None:
+    def send(self, node_id: int, request: Request, on_answer: OnReply) -> None:
         if not self.process.is_copy:
             self._network.asked(request)
         if node_id == self.node_id:
@@ -389,7 +395,7 @@ class SimulatedTransport:
         elif (connection := self._connections.get(node_id)) is not None:
             connection.send(request, on_answer)
         else:
-            self._network.loop.call_soon(on_answer, node_id, LOST_UNSENT)
+            self._network.loop.call_soon(on_answer, node_id, NOT_SENT)
 
     # -- dialling ----------------------------------------------------------------------------------------------
 
@@ -428,7 +434,7 @@ class SimulatedTransport:
         is_open = target.life.is_alive and not target.life.is_paused and network.is_open(self.host, target.host)
         if not is_open or not target.life.context.run(target.transport.lets_in, self.process):
             if is_open:
-                self.process.home.learn(target.topology)
+                self.process.home.on_topology(target.topology)
             self._dial_later(node_id)
             return
         self._dials.pop(node_id, None)
@@ -443,13 +449,13 @@ class SimulatedTransport:
         there = network.processes.get(caller.host)
         is_behind = there is caller and caller.topology.epoch > self.process.topology.epoch
         if is_behind and network.random.random() >= network.weather.lost:  # it knocks there
-            self.process.home.learn(caller.topology)
+            self.process.home.on_topology(caller.topology)
         if self._slot_at(caller.host) is None:
             return False
         if self._let_in.get(caller.host) == caller.identity:
             return True
         found = there.identity if there is not None and not there.life.is_paused else "nobody"
-        if handshake.why_turned_away(caller.identity.name, "its address", caller.identity, found) is not None:
+        if handshake.check_caller_identity(caller.identity.name, "its address", caller.identity, found) is not None:
             return False
         self._let_in[caller.host] = caller.identity
         return True
@@ -468,7 +474,7 @@ class SimulatedTransport:
         """A connection broke."""
         if self._connections.get(node_id) is connection:
             del self._connections[node_id]
-            self._detector.gone(node_id)
+            self._detector.forget(node_id)
             self._alive.discard(node_id)
             self._dial_later(node_id)
 
@@ -476,7 +482,7 @@ class SimulatedTransport:
 
     def heard(self, node_id: int) -> None:
         """A sign of life."""
-        self._detector.heard(node_id, self.clock.monotonic_s())
+        self._detector.record_activity(node_id, self.clock.monotonic_s())
         if node_id not in self._alive:
             self._look_around()
 

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 
-from kvstore.cluster.membership.steps import Balance, Join, Leave, Replace, Replicas, Step, Zone
+from kvstore.cluster.membership.steps import Balance, Join, Leave, MembershipStep, Replace, SetReplicas, SetZone
 from kvstore.cluster.node import ClusterNode
 from kvstore.cluster.rebalancing.admin import Admin
 from kvstore.cluster.rebalancing.outcomes import ChangeError, Loss, Plan, Progress
@@ -34,7 +34,7 @@ class Operator(Client):
     def _left_s(self) -> float:
         return max(0.0, self.world.trouble_ends_s - self.loop.time())
 
-    async def commit(self, host: int, steps: Sequence[Step]) -> bool:
+    async def commit(self, host: int, steps: Sequence[MembershipStep]) -> bool:
         """Stages them, and commits whatever is staged then; whether it was told that this has begun."""
         plan = None
         for step in steps:
@@ -80,7 +80,7 @@ class Operator(Client):
         wake_up = self._silence(world.machines[host_of(going[0])]) if dies else lambda: None
         host = random.choice([one.host for one in world.members if one.name != going[0]]) if dies else self.node()
         if not await self.commit(host, steps):
-            if world.topology.move is None:
+            if world.topology.change is None:
                 await self.abort(self.node())
         elif random.random() < self.options.aborts:
             epoch = world.topology.epoch + random.randrange(4)
@@ -88,19 +88,19 @@ class Operator(Client):
             await asyncio.sleep(random.random() * 0.15)
             await self.abort(self.node())
         if random.random() < 0.8:
-            await until(lambda: world.topology.move is None, min(PATIENCE_S, self._left_s), 0.1)
+            await until(lambda: world.topology.change is None, min(PATIENCE_S, self._left_s), 0.1)
         await self._ask(self.node(), "looks", lambda admin: admin.progress())
         self.loop.call_later(min(random.expovariate(1 / self.options.down_s), self._left_s), wake_up)
 
-    def _step(self) -> Step:
+    def _step(self) -> MembershipStep:
         random = self.random
         members = list(self.world.topology.by_name)
         others = [machine.name for machine in self.world.machines if machine.name not in members]
         member = random.choice(members)
-        weights: dict[Step, float] = {
+        weights: dict[MembershipStep, float] = {
             Leave(member): (len(members) - 1) ** 2 / 3,
-            Zone(member, random.choice("abc")): 0.7,
-            Replicas(random.choice((1, 2, 3, 3, 3, 4, 5))): 1.5,
+            SetZone(member, random.choice("abc")): 0.7,
+            SetReplicas(random.choice((1, 2, 3, 3, 3, 4, 5))): 1.5,
             Balance(): 0.2,
         }
         if others:

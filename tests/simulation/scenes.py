@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 
-from kvstore.cluster.membership.steps import Join, Replace, Replicas
-from kvstore.cluster.membership.topology import Phase, Topology
+from kvstore.cluster.membership.steps import Join, Replace, SetReplicas
+from kvstore.cluster.membership.topology import ChangePhase, Topology
 from kvstore.cluster.model.changes import RENEW
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.rebalancing.stream import STREAMED
@@ -44,7 +44,7 @@ async def abort_after_the_last_step(world: World) -> None:
 async def abort_beside_the_last_step(world: World) -> None:
     """Of THREE: n0 alone knows that the last step is taken, and n1 is asked to abort."""
     operator = await _begin(world)
-    _isolate_who_enters(world, Phase.SWITCHED)
+    _isolate_who_enters(world, ChangePhase.SWITCHED)
     await operator.commit(0, [Join("n3")])
     await until(lambda: world.topology.is_ending, WITHIN_S)
     await operator.abort(1)
@@ -53,9 +53,9 @@ async def abort_beside_the_last_step(world: World) -> None:
 async def commit_twice(world: World) -> None:
     """Of THREE: n0 alone knows that a change has begun, and n1 is asked for another."""
     operator = await _begin(world)
-    _isolate_who_enters(world, Phase.ADMITTING)
+    _isolate_who_enters(world, ChangePhase.ADMITTING)
     await operator.commit(0, [Join("n3")])
-    await operator.commit(1, [Replicas(4)])
+    await operator.commit(1, [SetReplicas(4)])
 
 
 async def wake_up_the_replaced(world: World) -> None:
@@ -105,11 +105,11 @@ async def _write_all(operator: Operator, host: int, value: str) -> None:
     await asyncio.gather(*(operator.write(f"{value}/{key}", host, key, value) for key in keys))
 
 
-def _isolate_who_enters(world: World, phase: Phase) -> None:
+def _isolate_who_enters(world: World, phase: ChangePhase) -> None:
     """The first one, before it can tell anybody."""
 
     def watch(machine: Machine, what: object) -> None:
-        if isinstance(what, Topology) and what.last_move.phase is phase:
+        if isinstance(what, Topology) and what.last_change.phase is phase:
             world.network.isolate(machine.host)
             world.watch = lambda machine, what: None
 

@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable
 from random import Random
 from typing import TYPE_CHECKING
 
-from kvstore.cluster.membership.peer_history import PEERS, PeerMemory
+from kvstore.cluster.membership.peer_history import PEERS, PeerHistory
 from kvstore.cluster.model.consistency import Level, majority
 from kvstore.cluster.model.requests import WriteRequest
 from tests.simulation.machine import PLENTY_BYTES, RESERVE_BYTES, Machine, Process
@@ -186,7 +186,7 @@ class Trouble:
         self._say(f"{absent.name} is killed, and {traveller.name} is copied", "killed before a travel in time")
         absent.kill("kill -9")
         await self._for(random.expovariate(1 / options.down_s))
-        known = commits_heard(PeerMemory(witness.folder.metadata.get(PEERS)), topology.by_name[traveller.name].node_id)
+        known = commits_heard(PeerHistory(witness.folder.metadata.get(PEERS)), topology.by_name[traveller.name].node_id)
         has_forgotten = any(when_s >= began_s for when_s, _, _ in world.forgotten)
         is_as_before = not has_forgotten and world.topology is topology
         if known > copy.commit_sequence and is_as_before and traveller.process and witness.process:
@@ -308,7 +308,7 @@ class Trouble:
         world.has_forgotten_key(machine, key)
 
 
-def commits_heard(peers: PeerMemory, node_id: int) -> int:
+def commits_heard(peers: PeerHistory, node_id: int) -> int:
     """How many of the member's last run are remembered; 0 where it was never heard."""
-    told = peers.tell(node_id, boot=0)
+    told = peers.history_for(node_id, boot=0)
     return 0 if told is None else told.commit_sequence

@@ -28,7 +28,7 @@ import structlog
 from msgspec import structs
 
 from kvstore.cluster.membership.health import HealthFlag
-from kvstore.cluster.membership.topology import Topology, form
+from kvstore.cluster.membership.topology import Topology, initial_topology
 from kvstore.cluster.model.intents import DECISION_TYPE, Applied, decision_of, intent_of
 from kvstore.cluster.protocol.messages import Accept, AcceptMany, Request, UnderEpoch
 from kvstore.cluster.transactions import priority_lock
@@ -105,7 +105,7 @@ class World:
         options = self.options
         random = Random(f"world of {self.seed}")
         addresses = {f"n{host}": (ADDRESS, FIRST_PORT + host) for host in range(options.nodes)}
-        first = form(CLUSTER_NAME, addresses, {}, 3, options.partitions)
+        first = initial_topology(CLUSTER_NAME, addresses, {}, 3, options.partitions)
         self.epochs = Epochs(first)
         weather = Weather(
             options.delay_s,
@@ -166,8 +166,10 @@ class World:
         if process.node_id not in self.topology.by_node_id or process.node.topology_register.is_forgotten:
             return False
         fitness = process.node.health
-        damaged = process.node.replica.states.damaged
-        return not (fitness.bars & (HealthFlag.RECOVERING | HealthFlag.UNVERIFIED) or damaged or machine.folder.damaged)
+        damaged = process.node.replica.states.corrupt
+        return not (
+            fitness.flags & (HealthFlag.RECOVERING | HealthFlag.UNVERIFIED) or damaged or machine.folder.damaged
+        )
 
     def has_forgotten(self, machine: Machine, folder: MemoryFolder, is_rolled_back: bool) -> None:
         """Its folder is gone; this one is there."""
@@ -200,9 +202,9 @@ class World:
                 self._note_value(self.journal.values, accept.key, accept.record)
 
     def _entered(self, machine: Machine, topology: Topology) -> None:
-        move = topology.last_move
+        move = topology.last_change
         is_news = topology.epoch > self.topology.epoch
-        more = f": {move.steps}, given up {move.given_up}, {topology.sets}" if is_news else ""
+        more = f": {move.steps}, given up {move.given_up}, {topology.replica_sets}" if is_news else ""
         self.trace.note(self.loop.time(), f"{machine.name} enters epoch {topology.epoch}, {move.phase}{more}")
         self.epochs.entered(machine.name, topology, self.loop.time())
         self.watch(machine, topology)
@@ -317,7 +319,7 @@ class World:
             if not process.is_serving:
                 return f"{machine.name} is starting"
             node = process.node
-            if node.health.bars:
+            if node.health.flags:
                 return f"{machine.name}: {node.health.reasons}"
             if not all(map(node.peer_health.is_writable, process.topology.by_node_id)):
                 return f"{machine.name} has not heard that all members are fit"
@@ -327,15 +329,15 @@ class World:
                 return f"{machine.name} has {len(node.context.deadlines)} conversations under way"
             if len(node.locks.desk):
                 return f"{len(node.locks.desk)} wait for locks at {machine.name}"
-            if node.replica.states.damaged or machine.folder.damaged:
+            if node.replica.states.corrupt or machine.folder.damaged:
                 return f"{machine.name} has damaged records"
         return ""
 
     def _what_moves(self) -> str:
         topology = self.topology
-        if topology.move is not None:
-            return f"the change {topology.move.steps} is {topology.move.phase}"
-        given_up = {former.node_id for former in topology.former if former.is_given_up}
+        if topology.change is not None:
+            return f"the change {topology.change.steps} is {topology.change.phase}"
+        given_up = {former.node_id for former in topology.removed if former.is_given_up}
         for machine in self.machines:
             process = machine.process
             is_member = machine in self.members
@@ -375,7 +377,7 @@ class World:
         process = self.machine_in(node_id).process
         if process is None or not process.is_serving:
             return NONE
-        return process.node.watermarks.floors.get(partition_of(key, self.options.partitions), NONE)
+        return process.node.watermarks.gc_watermarks.get(partition_of(key, self.options.partitions), NONE)
 
     def final(self, key: str) -> tuple[Record | None, int]:
         """What all replicas hold in the end, and the highest floor."""
@@ -420,7 +422,7 @@ def run_seed(seed: int, options: Options | None = None, *, tells: bool = False, 
     with ExitStack() as stack:
         stack.callback(structlog.reset_defaults)
         structlog.configure(processors=[world.logged], cache_logger_on_first_use=False)
-        stack.enter_context(patch("kvstore.server.node.joining.knock", world.network.knock))
+        stack.enter_context(patch("kvstore.server.node.joining.fetch_topology", world.network.knock))
         stack.enter_context(patch("kvstore.server.node.joining._peers_told_at", _nobody_speaks_http))
         stack.enter_context(
             patch("kvstore.cluster.rebalancing.throttle.STEP_ROWS", 2)

@@ -19,9 +19,9 @@ from types import MappingProxyType
 from typing import TypeVar
 
 from kvstore.cluster.coordination.driver import DEADLINE_CHECK_S
-from kvstore.cluster.link.connections import OnAnswer
+from kvstore.cluster.link.connections import OnReply
 from kvstore.cluster.membership.health import HealthFlag
-from kvstore.cluster.membership.topology import Topology, form
+from kvstore.cluster.membership.topology import Topology, initial_topology
 from kvstore.cluster.model.consistency import Level, majority
 from kvstore.cluster.model.requests import (
     ALWAYS,
@@ -171,13 +171,13 @@ class FakeTransport:
     def is_alive(self, node_id: int) -> bool:
         return node_id == self._node_id or node_id not in self._network.down
 
-    def send(self, node_id: int, request: Request, on_answer: OnAnswer) -> None:
+    def send(self, node_id: int, request: Request, on_answer: OnReply) -> None:
         if node_id == self._node_id:
             self._network.nodes[node_id].on_request(request, 0, on_answer, node_id)
         else:
             self._send(node_id, request, on_answer)
 
-    def _send(self, node_id: int, request: Request, on_answer: OnAnswer) -> None:
+    def _send(self, node_id: int, request: Request, on_answer: OnReply) -> None:
         node = self._network.nodes[node_id]
         loop = asyncio.get_running_loop()
         rule = self._network.rule_for(self._node_id, node_id, request)
@@ -196,7 +196,7 @@ class FakeTransport:
                     loop.call_later(rule.answer_after_s, arrive, node.state_loss.mark(), reply)
 
             def arrive(mark: tuple[int, int], reply: PeerReply) -> None:
-                self._network.nodes[self._node_id].state_loss.peers.told(node_id, *mark)
+                self._network.nodes[self._node_id].state_loss.peers.note_commit_sequence(node_id, *mark)
                 on_answer(node_id, reply)
 
             loop.call_soon(node.on_request, request, 0, respond, 0)
@@ -297,7 +297,9 @@ class Cluster:
             await node.start()
         down = self.network.down
         await until(
-            lambda: not any(node.health.bars & HealthFlag.UNVERIFIED for node in self.nodes if node.node_id not in down)
+            lambda: (
+                not any(node.health.flags & HealthFlag.UNVERIFIED for node in self.nodes if node.node_id not in down)
+            )
         )
         await asyncio.sleep(TURN_S)
 
@@ -391,7 +393,7 @@ async def form_cluster(
     wall_steps_ms: how far a node's wall clock is ahead, by slot.
     """
     addresses = {f"n{node_id}": ("127.0.0.1", 7100 + node_id) for node_id in range(count)}
-    cluster = Cluster(form("test", addresses, {}, replicas, partitions))
+    cluster = Cluster(initial_topology("test", addresses, {}, replicas, partitions))
     cluster.anti_entropy_interval_s = anti_entropy_interval_s
     for node_id in range(count):
         await cluster.add(node_id, folder=folders.get(node_id), wall_step_ms=wall_steps_ms.get(node_id, 0))

@@ -39,7 +39,7 @@ class Diagnosis:
         """The other members that hold partitions of this node, and how many."""
         if (topology := self.topology) is None or self.has_left:
             return {}
-        own = [node_ids for node_ids in topology.homes if self.name is None or self.name in topology.names(node_ids)]
+        own = [node_ids for node_ids in topology.owners if self.name is None or self.name in topology.names(node_ids)]
         shared = {
             one: sum(one.node_id in node_ids for node_ids in own) for one in topology.members if one.name != self.name
         }
@@ -73,7 +73,7 @@ def _lost_rows(inspection: Inspection, partitions: int, on_progress: OnProgress)
     """A row that is gone, or is back as it once was, fails no checksum; but its sum was written with it."""
     trees = HashTrees(partitions, inspection.leaves)
     for done, (key, ballot, fences) in enumerate(inspection.versions()):
-        trees.exchange(hash_of(key), digest(key, ballot, fences), 0)
+        trees.replace_digest(hash_of(key), digest(key, ballot, fences), 0)
         if done % STEP_ROWS == 0:
             on_progress("sums", done, inspection.rows)
     on_progress("sums", inspection.rows, inspection.rows)

@@ -15,8 +15,8 @@ from kvstore.cli.commands.check.diagnosis import Diagnosis
 from kvstore.cli.commands.status import Sighting, ask_everybody, is_member
 from kvstore.cli.common.errors import TOKEN_ADVICE
 from kvstore.cli.common.global_options import CliOptions
-from kvstore.cluster.link.discovery import who_listens
-from kvstore.cluster.link.handshake import PROTOCOL_VERSION, Identity
+from kvstore.cluster.link.discovery import fetch_identity
+from kvstore.cluster.link.handshake import PROTOCOL_VERSION, NodeIdentity
 from kvstore.cluster.membership.topology import Member, Topology
 from kvstore.cluster.protocol.versions import MOVING_PROTOCOL
 from kvstore.cluster.runtime.workers import work_on_all
@@ -76,8 +76,8 @@ async def ask_others(diagnosis: Diagnosis, choices: CliOptions) -> Others:
 async def _endpoint_of(member: Member, topology: Topology, scheme: str) -> str | None:
     """A folder knows peer addresses only. Just the port is believed: a token goes to no host but the member's."""
     protocol = MOVING_PROTOCOL if topology.is_changed else PROTOCOL_VERSION
-    caller = Identity(protocol, topology.cluster_id, "check", "", "", "")
-    said = await who_listens(member.peer_host, member.peer_port, caller)
+    caller = NodeIdentity(protocol, topology.cluster_id, "check", "", "", "")
+    said = await fetch_identity(member.peer_host, member.peer_port, caller)
     if said is not None and said.cluster_id == topology.cluster_id:
         with suppress(ValueError):
             return f"{scheme}://{Address(member.peer_host, parse_address(said.http).port)}"

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from kvstore.cluster.coordination.coordinator import Coordinator
 from kvstore.cluster.coordination.services import NodeServices
-from kvstore.cluster.link.transport import ask
+from kvstore.cluster.link.transport import send_request
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import Found, ReadOutcome, ReadRequest, Unavailable, VersionMissing
 from kvstore.cluster.model.snapshot_entries import RESTORE_KEY, Mark
@@ -45,7 +45,7 @@ async def read_at_least(parts: NodeServices, coordinator: Coordinator, request: 
         without_it = set()
         for node_id in parts.context.peer_health.readable(topology.replicas_of(key)):
             within_s = min(ASK_S * rounds, deadline_s - now_s())
-            held = await ask(parts.context.transport, node_id, Read(key, value=True), within_s)
+            held = await send_request(parts.context.transport, node_id, Read(key, value=True), within_s)
             if not isinstance(held, Held):
                 continue
             if (
@@ -93,5 +93,5 @@ async def _restored_ms(parts: NodeServices, coordinator: Coordinator, within_s: 
 
 async def _floor(parts: NodeServices, node_id: int, key: bytes, within_s: float) -> int:
     """Of a key that the replica does not hold. A prepare without a ballot changes nothing, and its refusal tells."""
-    refusal = await ask(parts.context.transport, node_id, Prepare(key, NONE), within_s)
+    refusal = await send_request(parts.context.transport, node_id, Prepare(key, NONE), within_s)
     return refusal.version if isinstance(refusal, Refused) and refusal.ballot == NONE else NONE

@@ -98,7 +98,7 @@ class ReplicaInspector:
         topology = self._topology()
         now_ms = self._context.clock.wall_ms()
         partition = partition_of(key, topology.partitions)
-        answers = await self._ask(topology.homes[partition], Read(key, value=True), timeout_s)
+        answers = await self._ask(topology.owners[partition], Read(key, value=True), timeout_s)
         copies = []
         for node_id, answer in answers.items():
             record = visible(answer.record) if isinstance(answer, Held) else None
@@ -126,7 +126,7 @@ class ReplicaInspector:
 
         def compared(key: bytes) -> KeyComparison:
             partition = partition_of(key, topology.partitions)
-            node_ids = topology.homes[partition]
+            node_ids = topology.owners[partition]
             copies = [
                 _copy(topology.name_of(node_id), answers[node_id], entries.get((node_id, key)), now_ms)
                 for node_id in node_ids

@@ -13,7 +13,7 @@ from collections.abc import Collection, Sequence
 from kvstore.cluster.coordination.driver import SLOW_REPLICA_S
 from kvstore.cluster.coordination.reading.digest_reads import KEYS_MAX
 from kvstore.cluster.coordination.services import NodeServices
-from kvstore.cluster.link.transport import ask
+from kvstore.cluster.link.transport import send_request
 from kvstore.cluster.protocol.messages import DigestRead, Digests, Respond
 from kvstore.cluster.runtime.tasks import settle
 from kvstore.storage.engine import ScanEntry, StorageError
@@ -38,7 +38,7 @@ class ValueSizes:
             record = entry.state.record
             return 0 if record is None or record.value is None else len(record.value)
         parts = self._parts
-        if not self._cache.ever_held.is_new(key) or parts.health.bars:
+        if not self._cache.key_filter.is_new(key) or parts.health.flags:
             return None
         return 0 if parts.node_id in parts.topology().replicas_of(key) else None
 
@@ -101,7 +101,9 @@ class ValueSizes:
     async def _ask(self, node_id: int, keys: list[bytes], timeout_s: float) -> Sequence[ScanEntry]:
         if node_id == self._parts.node_id:
             return await self._own_entries(keys)
-        reply = await ask(self._parts.context.transport, node_id, DigestRead(keys, wants_sizes=True), timeout_s)
+        reply = await send_request(
+            self._parts.context.transport, node_id, DigestRead(keys, wants_sizes=True), timeout_s
+        )
         return reply.entries if isinstance(reply, Digests) else ()
 
     async def _own_entries(self, keys: Sequence[bytes]) -> list[ScanEntry]:
@@ -112,7 +114,7 @@ class ValueSizes:
                 cold.append(key)
             elif state.record is not None:
                 entries.append(ScanEntry.from_record(key, state.record, values=False))
-        cold = [key for key in cold if not self._cache.ever_held.is_new(key)]
+        cold = [key for key in cold if not self._cache.key_filter.is_new(key)]
         try:
             return entries + await self._parts.engine.describe(cold) if cold else entries
         except StorageError:

@@ -202,15 +202,15 @@ class ForwardHandler:
             return "its time was used up when it arrived"
         if self.is_closed:
             return "it is stopping"
-        if self._fitness.bars:
+        if self._fitness.flags:
             is_room_needed = any(change_needs_room(key, change) for key, change in changes)
-            if (reason := self._fitness.why_no_writes(is_room_needed)) is not None:
+            if (reason := self._fitness.write_rejection(is_room_needed)) is not None:
                 return reason
         topology = self._topology()
         roster = self._primary.context.peer_health
         for partition in set(slices_of([key for key, _ in changes], topology.partitions)):
-            if not topology.keeps(self._own_id, partition):
+            if not topology.holds_partition(self._own_id, partition):
                 return "this node holds no replica of the key"
-            if (reason := roster.why_cut_off(topology.replica_ids[partition], topology.majority)) is not None:
+            if (reason := roster.isolation_reason(topology.replica_ids[partition], topology.majority)) is not None:
                 return reason
         return None

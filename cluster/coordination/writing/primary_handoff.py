@@ -16,7 +16,7 @@ from kvstore.cluster.coordination.driver import ProtocolContext
 from kvstore.cluster.coordination.writing.batch import PendingWrite, by_itself, tell
 from kvstore.cluster.coordination.writing.forwarding import OfferToOthers
 from kvstore.cluster.coordination.writing.primary import Primary
-from kvstore.cluster.link.transport import ask
+from kvstore.cluster.link.transport import send_request
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.changes import Compute
 from kvstore.cluster.protocol.messages import Respond
@@ -78,9 +78,9 @@ class PrimaryHandoff:
         roster = self._context.peer_health
         end_s = self._now_s() + HOLD_S
         await until(lambda: node_id in roster.protocols, HOLD_S, LOOK_S)
-        await until(partial(roster.can_move, node_id), min(MEET_S, end_s - self._now_s()), LOOK_S)
-        if roster.can_move(node_id):
-            await ask(self._context.transport, node_id, HandOver(self._own_id), end_s - self._now_s())
+        await until(partial(roster.supports_rebalancing, node_id), min(MEET_S, end_s - self._now_s()), LOOK_S)
+        if roster.supports_rebalancing(node_id):
+            await send_request(self._context.transport, node_id, HandOver(self._own_id), end_s - self._now_s())
 
     def entered(self, before: Topology) -> None:
         """Partitions have other replicas than under that topology."""
@@ -95,7 +95,7 @@ class PrimaryHandoff:
         """Answers when nothing is under way here of which that node is the primary."""
 
         def is_through() -> bool:
-            is_known = self._context.peer_health.is_writable(request.node_id, needs_room=False)
+            is_known = self._context.peer_health.is_writable(request.node_id, needs_space=False)
             return is_known and all(self._primary_of(key) != request.node_id for key in self._under_way())
 
         self._pass_on()

@@ -18,7 +18,7 @@ from typing import Generic, Protocol, TypeVar
 
 from kvstore.cluster.coordination.driver import HasDeadline, ProtocolContext
 from kvstore.cluster.coordination.writing.batch import PendingWrite
-from kvstore.cluster.membership.topology import Topology, Voters
+from kvstore.cluster.membership.topology import ReplicaQuorum, Topology
 from kvstore.cluster.protocol.disk_full import change_needs_room
 from kvstore.cluster.protocol.messages import (
     Accept,
@@ -75,18 +75,18 @@ class Turn:
         self._writes = []
         topology = self._topology()
         writable = self._context.peer_health.writable
-        alike: dict[Voters, list[PendingWrite]] = {}
+        alike: dict[ReplicaQuorum, list[PendingWrite]] = {}
         if topology.is_changed:  # N may have fallen since they were asked for
             for batch, _ in writes:
                 batch.needed = min(batch.needed, topology.n)
         keys = [batch.changes[place][0] for batch, place in writes]
-        for voters, write in zip(topology.voters_of_each(keys), writes, strict=True):
+        for voters, write in zip(topology.quorum_of_each(keys), writes, strict=True):
             alike.setdefault(voters, []).append(write)
         if self._in_any_order and len(alike) > 1:
             alike = _merged(alike)
         for (node_ids, _), together in alike.items():
             alive = writable(node_ids)
-            with_full = alive if len(alive) == len(node_ids) else writable(node_ids, needs_room=False)
+            with_full = alive if len(alive) == len(node_ids) else writable(node_ids, needs_space=False)
             if len(with_full) == len(alive):
                 safely(self._begin, together, alive, topology)
                 continue
@@ -96,10 +96,10 @@ class Turn:
                     safely(self._begin, some, asked, topology)
 
 
-def _merged(groups: dict[Voters, list[PendingWrite]]) -> dict[Voters, list[PendingWrite]]:
+def _merged(groups: dict[ReplicaQuorum, list[PendingWrite]]) -> dict[ReplicaQuorum, list[PendingWrite]]:
     """Merge the groups that have the same set of replicas. Each keeps the order of the first."""
-    first_of: dict[object, Voters] = {}
-    merged: dict[Voters, list[PendingWrite]] = {}
+    first_of: dict[object, ReplicaQuorum] = {}
+    merged: dict[ReplicaQuorum, list[PendingWrite]] = {}
     for voters, writes in groups.items():
         first = first_of.setdefault((frozenset(voters[0]), voters[1]), voters)
         merged.setdefault(first, []).extend(writes)

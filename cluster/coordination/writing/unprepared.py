@@ -64,7 +64,7 @@ class UnpreparedPuts:
         return True
 
     def _is_owner(self, key: bytes, request: RequestId, topology: Topology) -> bool:
-        is_first_replica = topology.move is None and topology.replicas_of(key)[0] == self._own_id
+        is_first_replica = topology.change is None and topology.replicas_of(key)[0] == self._own_id
         return is_first_replica and request.created_ms > self._owner_since_ms
 
     def lower_bound(self, key: bytes, change: object, topology: Topology) -> int:

@@ -74,7 +74,7 @@ class WeakWriter:
     def may_keep_alone(self) -> bool:
         """Whether a write that is on no disk but this node's may be called written."""
         topology = self._topology()
-        return not (topology.is_changed and topology.is_passing(self.own_id))
+        return not (topology.is_changed and topology.is_transient(self.own_id))
 
     def submit(self, batch: ChangeBatch, places: Iterable[int], level: Level) -> None:
         """Writes what stands at these places; each has its outcome exactly once, by the deadline."""

@@ -38,7 +38,7 @@ from kvstore.cluster.repair.anti_entropy.differences import (
 )
 from kvstore.cluster.repair.anti_entropy.peer_session import Asking, Compare
 from kvstore.cluster.repair.anti_entropy.stats import Ledger
-from kvstore.cluster.replica.hash_trees import LEAVES, MASK, pack, pages_of, unpack
+from kvstore.cluster.replica.hash_trees import LEAVES, MASK, pack, row_pages, unpack
 from kvstore.cluster.runtime.workers import work_on_all
 from kvstore.storage.ballot import NONE
 from kvstore.storage.engine import RowSummary, StorageError
@@ -99,14 +99,14 @@ class Comparing:
             for partition, leaves in (await self._lasting_leaves(asking, some, looks_max)).items():
                 if asking.is_vain or len(found.differences) >= KEYS_PER_BATCH:
                     break
-                floor = max(floors.get(partition, NONE), self._parts.watermarks.floors.get(partition, NONE))
+                floor = max(floors.get(partition, NONE), self._parts.watermarks.gc_watermarks.get(partition, NONE))
                 if await self._look_into(asking, leaves, floor, found.differences):
                     found.left_out.discard(partition)
         return found
 
     async def _compare_roots(self, asking: Asking, partitions: Sequence[int]) -> RootsCompared | None:
         parts = self._parts
-        floors: Mapping[int, int] = parts.watermarks.floors
+        floors: Mapping[int, int] = parts.watermarks.gc_watermarks
         differed = self._ledger.differing.get(asking.node_id)
         request = CompareRoots(
             parts.node_id,
@@ -216,7 +216,7 @@ class Comparing:
             partitions = [first // LEAVES]
             if not 1 <= request.count <= RUN_LEAVES or last // LEAVES != partitions[0]:
                 raise ValueError(f"1 to {RUN_LEAVES} leaves of one partition are compared at a time")
-        return next(filter(None, map(parts.no_replica_reason, partitions)), None) or parts.health.why_no_reads()
+        return next(filter(None, map(parts.no_replica_reason, partitions)), None) or parts.health.read_rejection()
 
     def _roots(self, request: CompareRoots) -> PeerReply:
         now_s = self._parts.context.clock.monotonic_s()
@@ -224,7 +224,7 @@ class Comparing:
         if request.differed is not None:
             self._ledger.compared(request.node_id, set(request.differed), now_s)
         trees = self._parts.trees
-        floors = self._parts.watermarks.floors
+        floors = self._parts.watermarks.gc_watermarks
         told = dict(request.floors)
         asked = [partition for partition, _ in request.roots]
         for partition in asked:
@@ -269,10 +269,10 @@ class Comparing:
         commits = self._parts.commits
         before = [trees.sum_of(leaf) for leaf in range(first, first + count)]
         await commits.wait(commits.ticket)
-        start = trees.places(first)[0]
-        behind = trees.places(first + count - 1)[1]
+        start = trees.leaf_bounds(first)[0]
+        behind = trees.leaf_bounds(first + count - 1)[1]
         found: dict[int, RowSummary] = {}
-        async for rows in pages_of(self._parts.engine, start, behind):
+        async for rows in row_pages(self._parts.engine, start, behind):
             found |= digests_of(rows)
         totals = [0] * count
         for number, row in found.items():
@@ -280,5 +280,5 @@ class Comparing:
         for leaf, (total, sum_) in enumerate(zip(totals, before, strict=True), start=first):
             if sum_ == trees.sum_of(leaf) != total & MASK:
                 log.warning("the sum of a leaf is not its rows'; it is summed up anew", leaf=leaf)
-                self._parts.tasks.spawn(self._parts.replica.relearning.rebuild_leaf(leaf), "rebuild a leaf")
+                self._parts.tasks.spawn(self._parts.replica.restorer.rebuild_leaf(leaf), "rebuild a leaf")
         return found

@@ -76,7 +76,7 @@ class AntiEntropy:
     def _take_turn(self, node_id: int) -> None:
         if (
             node_id in self._under_way
-            or self._parts.health.bars
+            or self._parts.health.flags
             or not self._parts.context.peer_health.is_readable(node_id)
         ):
             return
@@ -138,7 +138,7 @@ class AntiEntropy:
     # -- when asked --------------------------------------------------------------------------------------------
 
     async def _repair(self, request: RepairPartition, respond: Respond, token: int) -> None:
-        reason = self._parts.no_replica_reason(request.partition) or self._parts.health.why_no_reads()
+        reason = self._parts.no_replica_reason(request.partition) or self._parts.health.read_rejection()
         if reason is not None:
             respond(token, Unhealthy(reason))
             return

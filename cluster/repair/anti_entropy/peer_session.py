@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from kvstore.cluster.coordination.driver import ProtocolContext
-from kvstore.cluster.link.transport import ask
+from kvstore.cluster.link.transport import send_request
 from kvstore.cluster.protocol.messages import Accept, Held, NoReply, PeerResult, Read, Request
 from kvstore.cluster.protocol.repair_messages import CompareEntries, CompareLeaves, CompareRoots
 from kvstore.cluster.repair.anti_entropy.stats import Tally
@@ -56,10 +56,12 @@ class Asking:
 
     async def here(self, request: Read | Accept) -> PeerResult:
         """Asks this node's own replica, as anybody would."""
-        return await ask(self._context.transport, self._own_id, self._context.for_epoch(self._epoch, request), ANSWER_S)
+        return await send_request(
+            self._context.transport, self._own_id, self._context.for_epoch(self._epoch, request), ANSWER_S
+        )
 
     async def _ask(self, request: Request) -> PeerResult:
-        answer = await ask(
+        answer = await send_request(
             self._context.transport, self.node_id, self._context.for_epoch(self._epoch, request), ANSWER_S
         )
         self._losses = self._losses + 1 if isinstance(answer, NoReply) else 0

@@ -75,7 +75,7 @@ class Ledger:
 
     def shared_with(self, node_id: int) -> list[int]:
         """The partitions that this node and that one hold."""
-        sets = self._topology().homes
+        sets = self._topology().owners
         return [number for number, node_ids in enumerate(sets) if node_id in node_ids and self._own_id in node_ids]
 
     def compared(self, node_id: int, differing: set[int], now_s: float) -> None:
@@ -91,7 +91,7 @@ class Ledger:
         return Standing(*counts)
 
     def _standing_of(self, partition: int) -> int:
-        others = self._topology().homes[partition]
+        others = self._topology().owners[partition]
         seen = [self.differing.get(node_id) for node_id in others if node_id != self._own_id]
         if any(differing is not None and partition in differing for differing in seen):
             return 1

@@ -14,7 +14,7 @@ import structlog
 
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.link.transport import broadcast
-from kvstore.cluster.monitors.disk import Reclaiming
+from kvstore.cluster.monitors.disk import SpaceReclaimer
 from kvstore.cluster.protocol.messages import PeerReply, PeerResult, Request, Respond, Unhealthy
 from kvstore.cluster.protocol.repair_messages import Confirm, Gate, Gated, Purge, Purged
 from kvstore.cluster.repair.anti_entropy.comparison import Comparing
@@ -74,12 +74,12 @@ class Floors:
     async def pass_over(self) -> None:
         """Looks once at all partitions of which this node is the first fit replica."""
         parts = self._parts
-        parts.replica.gates.expire(parts.context.clock.monotonic_s())
+        parts.replica.barriers.expire(parts.context.clock.monotonic_s())
         self._passes += 1
         asks_others = self._passes % ASK_OTHERS_EVERY == 0
         purged = 0
         for partition, node_ids in enumerate(parts.topology().replica_ids):
-            leader = next(iter(parts.context.peer_health.writable(node_ids, needs_room=False)), None)
+            leader = next(iter(parts.context.peer_health.writable(node_ids, needs_space=False)), None)
             if leader != parts.node_id:
                 self.held_back_by.pop(partition, None)
                 continue
@@ -96,7 +96,7 @@ class Floors:
 
     def age_s(self, partition: int) -> float | None:
         """How long ago lies what the floor of a partition covers; None where nothing was purged yet."""
-        floor = self._parts.watermarks.floors.get(partition)
+        floor = self._parts.watermarks.gc_watermarks.get(partition)
         return None if floor is None else max(self._parts.context.ballots.now_ms() - unix_ms_of(floor), 0) / 1000
 
     def highest_before_start(self) -> int:
@@ -119,13 +119,13 @@ class Floors:
         """
         parts = self._parts
         floor = self._floor()
-        if floor is None or floor <= parts.watermarks.floors.get(partition, 0):
+        if floor is None or floor <= parts.watermarks.gc_watermarks.get(partition, 0):
             return 0
-        places = parts.trees.places_of(partition)
+        places = parts.trees.partition_bounds(partition)
         if not asks_others and not await parts.engine.purgeable(*places, floor, unix_ms_of(floor)):
             return 0
         topology = parts.topology()
-        if topology.move is not None or topology.replica_ids[partition] != node_ids:
+        if topology.change is not None or topology.replica_ids[partition] != node_ids:
             raise _HeldBack(CHANGING)
         members = list(topology.by_node_id)
         self._refuse_without(members)
@@ -140,7 +140,7 @@ class Floors:
         return await self._purge(node_ids, Purge(partition, floor))
 
     def _refuse_without(self, members: Iterable[int]) -> None:
-        is_fit = partial(self._parts.context.peer_health.is_writable, needs_room=False)
+        is_fit = partial(self._parts.context.peer_health.is_writable, needs_space=False)
         away = [self._name(node_id) for node_id in members if not is_fit(node_id)]
         if away:
             raise _HeldBack(f"{', '.join(away)} can't be asked: away, or unfit")
@@ -204,8 +204,8 @@ class FloorMember:
     def __init__(self, parts: NodeServices, oldest: Oldest) -> None:
         self._parts = parts
         self._oldest = oldest
-        self._gates = parts.replica.gates
-        self._reclaiming = Reclaiming(parts.engine, parts.commits, parts.tasks)
+        self._gates = parts.replica.barriers
+        self._reclaiming = SpaceReclaimer(parts.engine, parts.commits, parts.tasks)
         self._purging: set[int] = set()
         self.purged = 0
         """Rows that went for good since this node started."""
@@ -231,19 +231,19 @@ class FloorMember:
         If what is held here is what was compared, it is purged as if it had been asked for. Else only the floor rises,
         and says no more than that what is absent here is absent for good: tombstones wait for the next floor.
         """
-        if floor <= self._parts.watermarks.floors.get(partition, NONE) or partition in self._purging:
+        if floor <= self._parts.watermarks.gc_watermarks.get(partition, NONE) or partition in self._purging:
             return
-        if self._parts.node_id not in self._parts.topology().homes[partition]:
+        if self._parts.node_id not in self._parts.topology().owners[partition]:
             return  # the floor of a partition that moves here comes after its keys
         if self._may_purge(partition, floor):
             self._parts.tasks.spawn(self._purge(Purge(partition, floor), _ignore, 0), "purge")
         else:
-            self._parts.replica.partitions.raise_floor(partition, floor)
+            self._parts.replica.partitions.raise_watermark(partition, floor)
 
     def note(self, partition: int, version: int) -> None:
         """A weak write is kept from now on, for somebody or aside."""
-        if self._gates.are_any:
-            self._gates.note(partition, version, "a write as old as the floor is being kept")
+        if self._gates.is_active:
+            self._gates.note_write(partition, version, "a write as old as the floor is being kept")
 
     def _why_not(self, request: Gate | Confirm | Purge) -> str | None:
         parts = self._parts
@@ -251,9 +251,9 @@ class FloorMember:
             return f"there is no partition {request.partition}"
         if unix_ms_of(request.floor) >= parts.context.ballots.now_ms():
             return "the floor lies ahead of this node's clock"
-        if parts.topology().move is not None and not isinstance(request, Purge):
+        if parts.topology().change is not None and not isinstance(request, Purge):
             return CHANGING
-        return parts.health.why_no_writes(needs_room=False)
+        return parts.health.write_rejection(needs_space=False)
 
     # -- the gate ----------------------------------------------------------------------------------------------------
 
@@ -262,7 +262,7 @@ class FloorMember:
         now_s = parts.context.clock.monotonic_s()
         parts.context.ballots.absorb(gate.floor)
         self._gates.expire(now_s)
-        self._gates.put_up(gate.partition, gate.floor, now_s)
+        self._gates.open(gate.partition, gate.floor, now_s)
         parts.tasks.spawn(self._answer_gate(gate, respond, token), "answer at a gate")
 
     async def _answer_gate(self, gate: Gate, respond: Respond, token: int) -> None:
@@ -275,7 +275,7 @@ class FloorMember:
         purgeable = 0
         if reason is None and self._parts.holds_partition(partition):
             try:
-                places = self._parts.trees.places_of(partition)
+                places = self._parts.trees.partition_bounds(partition)
                 purgeable = len(await self._parts.engine.purgeable(*places, floor, unix_ms_of(floor)))
             except StorageError as error:
                 reason = str(error)
@@ -288,22 +288,22 @@ class FloorMember:
         if reason is not None:
             return Gated(False, reason)
         if self._parts.holds_partition(partition):
-            self._gates.seal(partition, floor)
+            self._gates.commit(partition, floor)
         else:
-            self._gates.take_down(partition)
+            self._gates.cancel(partition)
         return Gated(True)
 
     def _why_not_clear(self, partition: int, floor: int) -> str | None:
         """Why this member can't say that the gate has held and nothing as old is owed to anybody."""
         parts = self._parts
-        reason = self._gates.why_not(partition, floor)
+        reason = self._gates.failure_reason(partition, floor)
         if reason is not None:
             return reason
         for what, oldest in self._oldest.items():
             version = oldest(partition)
             if version is not None and version <= floor:
                 return f"{what} is as old as the floor"
-        if any(parts.trees.partition_of(key) == partition for key in parts.replica.states.damaged):
+        if any(parts.trees.partition_of(key) == partition for key in parts.replica.states.corrupt):
             return "a record is damaged"
         return "it is recovering the partition" if partition in parts.health.recovering else None
 
@@ -325,10 +325,10 @@ class FloorMember:
             return
         finally:
             self._purging.discard(partition)
-        self._gates.purged(partition, floor)
+        self._gates.note_purged(partition, floor)
         self.purged += rows
         if rows:
-            self._reclaiming.begin()
+            self._reclaiming.start()
         respond(token, Purged(rows))
 
 

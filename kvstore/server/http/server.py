@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING
 import structlog
 from aiohttp.http_parser import HttpRequestParser, HttpRequestParserPy
 
-from kvstore.cluster.link.handshake import ask_elsewhere
-from kvstore.cluster.link.tls_batching import Gathering
+from kvstore.cluster.link.handshake import misdirected_response
+from kvstore.cluster.link.tls_batching import BatchingTlsFactory
 from kvstore.cluster.locks.service import ClusterLocks
 from kvstore.cluster.model.keys import TOKENS_KEY
 from kvstore.cluster.runtime.tasks import Tasks
@@ -58,7 +58,7 @@ NOTICE_SHARE = 0.1
 NEWCOMER_S = 0.25
 NEWCOMER_STEP_S = 0.005
 """How long the request may take to come of a client that connected at the last moment."""
-HTTPS_ONLY = ask_elsewhere("A port for HTTPS", "This port speaks TLS, and nothing was done: write https://.")
+HTTPS_ONLY = misdirected_response("A port for HTTPS", "This port speaks TLS, and nothing was done: write https://.")
 
 log = structlog.get_logger()
 
@@ -165,7 +165,7 @@ class HttpServer:
             raise RuntimeError("aiohttp's C parser is missing: the one in Python reads malformed requests differently")
         self._tls = tls
         if tls is not None:
-            self._accept = Gathering(tls, self._listener, lambda _: HTTPS_ONLY)
+            self._accept = BatchingTlsFactory(tls, self._listener, lambda _: HTTPS_ONLY)
         self._sockets = await ListeningSockets.open(
             self._accept, addresses or self._config.http.host, self._config.http.port
         )

@@ -17,13 +17,13 @@ import msgspec
 import structlog
 
 from kvstore.api.paths import COUNT, ELECTIONS, KEYS, LISTING, LOCKS, VOTES
-from kvstore.cluster.link.span_recorder import FORWARD, Keys
+from kvstore.cluster.link.span_recorder import FORWARD, TracedKeys
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.locks.state import lock_key
 from kvstore.cluster.model.locks.vote import vote_key
 from kvstore.cluster.model.snapshot_entries import RESTORE_KEY
 from kvstore.cluster.protocol.trace_messages import Cause, Span
-from kvstore.cluster.tracing.attribution import moved, node_to_blame, shares_of
+from kvstore.cluster.tracing.attribution import shift_span, slowest_node, time_shares
 from kvstore.cluster.tracing.tracer import Tracer
 from kvstore.errors import KvstoreError
 from kvstore.server.config.node_config import ConfigError, NodeConfig
@@ -84,7 +84,7 @@ class RequestTracer:
         if monotonic() > self._stall_matters_until_s:
             self._stall_s = 0.0
         if late_s >= NOTICED_S:
-            self._tracer.stalled(late_s)
+            self._tracer.record_stall(late_s)
             if late_s >= self._stall_s:
                 self._stall_s, self._stall_matters_until_s = late_s, monotonic() + STALL_MATTERS_S
         self.from_s = 0.0 if self._exporter is not None else self._slow_s - self._stall_s
@@ -169,8 +169,8 @@ class RequestTracer:
             *await self._tracer.spans(_keys_of(visit), began_s, to_s),
         )
         whole = Span(head.method, self._node, _role(visit, spans), 1000 * from_s, 1000 * to_s, spans=spans)
-        whole = moved(whole, -whole.start_ms)
-        return Story(visit.request_id, str(visit.level), status, whole.end_ms, shares_of(whole), whole)
+        whole = shift_span(whole, -whole.start_ms)
+        return Story(visit.request_id, str(visit.level), status, whole.end_ms, time_shares(whole), whole)
 
 
 class _Ration:
@@ -201,7 +201,7 @@ def _log(visit: RequestContext, story: Story, left_out: int) -> None:
         status=story.status,
         took_ms=round(story.took_ms, 1),
         cause=shares[0].cause.value,
-        at=node_to_blame(shares, story.span.node),
+        at=slowest_node(shares, story.span.node),
         spent="; ".join(f"{share.ms:.1f} ms {in_words(share)}" for share in shares),
         request_id=story.request_id,
         left_out=left_out,
@@ -214,7 +214,7 @@ def _key_of(visit: RequestContext) -> bytes | None:
     return name if isinstance(name, bytes) else None
 
 
-def _keys_of(visit: RequestContext) -> Keys:
+def _keys_of(visit: RequestContext) -> TracedKeys:
     """All that it has worked on, with the registers of its locks, its transactions and its Idempotency-Key."""
     name = getattr(visit, "name", None)
     path = visit.request.raw_path

@@ -8,8 +8,14 @@ import structlog
 from msgspec import structs
 
 from kvstore.api.addresses import Address
-from kvstore.cluster.membership.membership import Addresses, contradiction, founded, is_complete, misplaced
-from kvstore.cluster.membership.peer_history import PEERS, only_folders
+from kvstore.cluster.membership.membership import (
+    PeerAddresses,
+    address_mismatch,
+    copies_have_all_writes,
+    topology_from_copies,
+    zone_mismatch,
+)
+from kvstore.cluster.membership.peer_history import PEERS, keep_only_incarnations
 from kvstore.cluster.membership.topology import Topology, decode_topology, encode_topology
 from kvstore.cluster.node import CLOCK_CEILING
 from kvstore.cluster.rebalancing.epoch_metadata import NODE_ID, TOPOLOGY
@@ -60,9 +66,9 @@ async def known_topology(
     if not config.new_cluster:
         if _is_started_elsewhere(config.name, known, told, _is_copy(facts, place)):
             await _refuse_unless_changed(config, known, told, ask)
-        _warn_of_ignored_settings(config, known, contradiction(known, told) or misplaced(known, zones))
+        _warn_of_ignored_settings(config, known, address_mismatch(known, told) or zone_mismatch(known, zones))
         return known
-    if (moved := misplaced(known, zones)) is not None:
+    if (moved := zone_mismatch(known, zones)) is not None:
         raise DataDirectoryUnusable(
             f"{config.data} belongs to a cluster whose zones can't be changed by settings, for they say who holds "
             f"which keys: {moved}. Nothing was touched; leave the zones out, or write them as they were, and see "
@@ -72,16 +78,16 @@ async def known_topology(
 
 
 async def _of_copies(
-    config: NodeConfig, engine: StorageEngine, known: Topology, told: Addresses, place: str, now_ms: int
+    config: NodeConfig, engine: StorageEngine, known: Topology, told: PeerAddresses, place: str, now_ms: int
 ) -> Topology:
     try:
-        topology = founded(known, config.cluster_name, told, config.replicas)
+        topology = topology_from_copies(known, config.cluster_name, told, config.replicas)
     except ValueError as reason:
         raise DataDirectoryUnusable(
             f"{config.data} is of no use for this new cluster: {reason}. Nothing was touched"
         ) from None
     if topology is not known:
-        if place and engine.metadata.get(PLACE) == place.encode() and contradiction(known, told) is None:
+        if place and engine.metadata.get(PLACE) == place.encode() and address_mismatch(known, told) is None:
             raise DataDirectoryUnusable(
                 f"{config.data} is no copy, and its members are where they were: with --new-cluster this node would "
                 "leave them for good. Nothing was touched; start it without that"
@@ -96,7 +102,7 @@ def _is_copy(facts: Mapping[str, bytes], place: str) -> bool:
     return bool(place and recorded) and recorded != [place.encode()]
 
 
-def _is_started_elsewhere(name: str, known: Topology, told: Addresses, is_copy: bool) -> bool:
+def _is_started_elsewhere(name: str, known: Topology, told: PeerAddresses, is_copy: bool) -> bool:
     """Return whether the settings describe a copy at another address, or a whole cluster that has moved.
 
     Any other difference may be another way to write the same addresses, so the node starts with the members that it
@@ -113,7 +119,7 @@ def _is_started_elsewhere(name: str, known: Topology, told: Addresses, is_copy: 
     return (is_copy and not is_same_socket) or not keeps_a_port
 
 
-async def _refuse_unless_changed(config: NodeConfig, known: Topology, told: Addresses, ask: Ask | None) -> None:
+async def _refuse_unless_changed(config: NodeConfig, known: Topology, told: PeerAddresses, ask: Ask | None) -> None:
     """Raise DataDirectoryUnusable, unless the members were changed while this node was down, which may explain
     its settings.
 
@@ -124,7 +130,8 @@ async def _refuse_unless_changed(config: NodeConfig, known: Topology, told: Addr
     if not (isinstance(newest, Topology) and newest.is_changed):
         raise DataDirectoryUnusable(
             f"{config.data} belongs to a cluster whose members can't be changed by settings: "
-            f"{contradiction(known, told)}. Nothing was touched. If this folder is a copy (a backup, a rehearsal), or "
+            f"{address_mismatch(known, told)}. "
+            "Nothing was touched. If this folder is a copy (a backup, a rehearsal), or "
             "the whole cluster has moved, add --new-cluster on each of its nodes: with all their keys they become a "
             "cluster of their own, which never talks to the old one. Otherwise start this node with the members that "
             "it knows, and see `kvstore cluster`"
@@ -180,7 +187,7 @@ async def _take_over(
         metadata={
             TOPOLOGY: encode_topology(topology),
             CLUSTER: config.cluster_name.encode(),
-            PEERS: only_folders(facts.get(PEERS)),
+            PEERS: keep_only_incarnations(facts.get(PEERS)),
             UNVERIFIED_FROM: b"",
             RECOVERY: b"",
             PLACE: b"",
@@ -196,7 +203,7 @@ async def _take_over(
     names = [member.name for member in topology.members]
     log.warning("this folder is a copy, and belongs to a cluster of its own from now on", members=names,
                 cluster_id=topology.cluster_id, copy_of=known.cluster_id)  # fmt: skip
-    if not is_complete(known, topology):
+    if not copies_have_all_writes(known, topology):
         log.warning("too few folders were copied to have all writes: what only the others had is missing",
                     others=[member.name for member in known.members if member.name not in names])  # fmt: skip
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from kvstore.cluster.link.transport import PeerTransport
-from kvstore.cluster.membership.health import WORDS, HealthFlag
+from kvstore.cluster.membership.health import FLAG_DESCRIPTIONS, HealthFlag
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.node import ClusterNode
 from kvstore.cluster.protocol.versions import REQUEST_LOG_PROTOCOL
@@ -35,7 +35,7 @@ class NodeView:
         self._membership = standing.membership
         self._cluster = cluster
         self._transport = transport
-        self._clock = transport.home.clock
+        self._clock = transport.local.clock
         self._is_draining = is_draining
         self.node_id = cluster.node_id
         self.node_name = config.name
@@ -68,7 +68,7 @@ class NodeView:
         now_ms = cluster.ballots.now_ms()
         if abs(now_ms - self._offer_checked_ms) > OFFER_CHECK_MS:
             protocols = [cluster.peer_health.protocols.get(node_id, 0) for node_id in self.topology.by_node_id]
-            is_clock_right = not cluster.health.bars & HealthFlag.BAD_CLOCK
+            is_clock_right = not cluster.health.flags & HealthFlag.BAD_CLOCK
             self._offers_ids = is_clock_right and min(protocols, default=0) >= REQUEST_LOG_PROTOCOL
             self._offer_checked_ms = now_ms if self._offers_ids else 0
         return now_ms if self._offers_ids else None
@@ -81,7 +81,7 @@ class NodeView:
     def _view(self, node_id: int) -> MemberView:
         member = self.topology.by_node_id[node_id]
         identity = (
-            self._transport.home.identity() if node_id == self.node_id else self._transport.identities.get(node_id)
+            self._transport.local.identity() if node_id == self.node_id else self._transport.identities.get(node_id)
         )
         return MemberView(
             name=member.name,
@@ -90,7 +90,7 @@ class NodeView:
             peer=member.peer,
             zone=member.zone,
             state=self._state(node_id),
-            incarnation=identity.folder if identity is not None else None,
+            incarnation=identity.data_dir_incarnation if identity is not None else None,
             unfit=self._unfit(node_id),
             protocol=self._cluster.peer_health.protocols.get(node_id),
         )
@@ -106,9 +106,11 @@ class NodeView:
         cluster = self._cluster
         if node_id == self.node_id:
             return tuple(self._against_this_node())
-        seen = cluster.clock_monitor.why_refuse(node_id)
-        said = cluster.peer_health.bars.get(node_id, HealthFlag(0)) & ~(HealthFlag.BAD_CLOCK if seen else HealthFlag(0))
-        return (*(() if seen is None else (seen,)), *(WORDS[bar] for bar in said))
+        seen = cluster.clock_monitor.rejection_reason(node_id)
+        said = cluster.peer_health.flags.get(node_id, HealthFlag(0)) & ~(
+            HealthFlag.BAD_CLOCK if seen else HealthFlag(0)
+        )
+        return (*(() if seen is None else (seen,)), *(FLAG_DESCRIPTIONS[bar] for bar in said))
 
     def _against_this_node(self) -> list[str]:
         """What stands against its taking part; where anything does, also why others refuse it."""
@@ -116,7 +118,7 @@ class NodeView:
             return [outside]
         reasons = list(self._cluster.health.reasons)
         if reasons:
-            refusals = self._transport.refusals()
+            refusals = self._transport.rejections()
             reasons += [f"refused by {', '.join(names)}: {reason}" for reason, names in refusals.items()]
         return reasons
 
@@ -144,7 +146,7 @@ class NodeView:
             "partitions_differing": standing.differing,
             "partitions_unchecked": standing.unchecked,
             "anti_entropy_age_s": None if last_s is None else round(self._clock.monotonic_s() - last_s, 1),
-            "quarantined": len(cluster.replica.states.damaged),
+            "quarantined": len(cluster.replica.states.corrupt),
             "recovering_partitions": len(cluster.health.recovering),
             "purge_held_back_by": sorted(set(cluster.tombstone_gc.held_back_by.values())),
         }
@@ -159,7 +161,7 @@ class NodeView:
         if self.is_restore_unfinished:
             reasons.append(UNFINISHED)
         if not self._membership.is_formed:
-            waiting = ", ".join(self._membership.unheard)
+            waiting = ", ".join(self._membership.unknown_zones)
             reasons.append(f"the first topology waits to hear in which zone these members stand: {waiting}")
         members = self._membership.topology.members
         missing = [member.name for member in members if not self._transport.is_connected(member.node_id)]

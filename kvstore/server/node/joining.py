@@ -12,10 +12,10 @@ from aiohttp.abc import AbstractResolver, ResolveResult
 
 from kvstore.api.addresses import Address, parse_address
 from kvstore.api.paths import CLUSTER
-from kvstore.cluster.link.discovery import KNOCK_S, knock
-from kvstore.cluster.link.handshake import Identity
+from kvstore.cluster.link.discovery import DISCOVERY_TIMEOUT_S, fetch_topology
+from kvstore.cluster.link.handshake import NodeIdentity
 from kvstore.cluster.link.resolver import resolve
-from kvstore.cluster.link.tls import Tls
+from kvstore.cluster.link.tls import TlsProvider
 from kvstore.cluster.membership.topology import Topology
 from kvstore.server.config.node_config import NodeConfig
 
@@ -26,7 +26,7 @@ log = structlog.get_logger()
 class Joining:
     """Of one node that is new, or has left."""
 
-    def __init__(self, config: NodeConfig, identity: Callable[[], Identity], tls: Tls | None) -> None:
+    def __init__(self, config: NodeConfig, identity: Callable[[], NodeIdentity], tls: TlsProvider | None) -> None:
         self._config = config
         self._identity = identity
         self._tls = tls
@@ -74,7 +74,8 @@ class Joining:
         own = None if waits_at is None else (waits_at.host, waits_at.port)
         asked = [peer for peer in peers if peer != config.reached_at]
         knocks = (
-            knock(peer.host, peer.port, self._identity(), config.cluster_secret, own, self._tls) for peer in asked
+            fetch_topology(peer.host, peer.port, self._identity(), config.cluster_secret, own, self._tls)
+            for peer in asked
         )
         answers = await asyncio.gather(*knocks)
         if topologies := [answer for answer in answers if isinstance(answer, Topology)]:
@@ -115,10 +116,10 @@ class _Resolver(AbstractResolver):
         """There is nothing to release."""
 
 
-async def _peers_told_at(scheme: str, seed: Address, tls: Tls | None) -> list[Address]:
+async def _peers_told_at(scheme: str, seed: Address, tls: TlsProvider | None) -> list[Address]:
     """The members' peer addresses, if a node serves HTTP there."""
     try:
-        timeout, trust = aiohttp.ClientTimeout(KNOCK_S), tls is None or tls.context(listens=False)
+        timeout, trust = aiohttp.ClientTimeout(DISCOVERY_TIMEOUT_S), tls is None or tls.context(listens=False)
         async with (
             aiohttp.ClientSession(connector=aiohttp.TCPConnector(resolver=_Resolver()), timeout=timeout) as session,
             session.get(f"{scheme}://{seed}{CLUSTER}", ssl=trust, allow_redirects=False) as page,

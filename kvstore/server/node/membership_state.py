@@ -6,10 +6,10 @@ import asyncio
 import secrets
 
 from kvstore.api.addresses import Address
-from kvstore.cluster.link.handshake import PROTOCOL_VERSION, Identity
-from kvstore.cluster.link.tls import Tls
+from kvstore.cluster.link.handshake import PROTOCOL_VERSION, NodeIdentity
+from kvstore.cluster.link.tls import TlsProvider
 from kvstore.cluster.membership.membership import FORMING, Membership
-from kvstore.cluster.membership.topology import Member, Topology, form
+from kvstore.cluster.membership.topology import Member, Topology, initial_topology
 from kvstore.cluster.protocol.versions import MOVING_PROTOCOL
 from kvstore.cluster.rebalancing.epoch_metadata import NODE_ID, facts_of, facts_of_admission
 from kvstore.cluster.runtime.tasks import Tasks, settle
@@ -33,7 +33,12 @@ class Standing:
     """Its folder is new, and it has never been a member."""
 
     def __init__(
-        self, config: NodeConfig, engine: StorageEngine, commits: GroupCommit, tasks: Tasks, tls: Tls | None = None
+        self,
+        config: NodeConfig,
+        engine: StorageEngine,
+        commits: GroupCommit,
+        tasks: Tasks,
+        tls: TlsProvider | None = None,
     ) -> None:
         self._config = config
         self._engine = engine
@@ -61,7 +66,7 @@ class Standing:
         self.is_joining = known is None and bool(config.join)
         self.is_founding = known is None and not config.join
         topology, unheard = self._first() if known is None else (known, set())
-        self.membership = Membership(topology, unheard=unheard, on_formed=self._note)
+        self.membership = Membership(topology, unknown_zones=unheard, on_formed=self._note)
         self.node_id = int(engine.metadata.get(NODE_ID) or topology.by_name[config.name].node_id)
         if known is None and not unheard:
             self._note(topology)
@@ -79,7 +84,9 @@ class Standing:
         addresses = {member.name: (member.host, member.port) for member in config.members}
         name = config.cluster_name
         is_of_copies = config.new_cluster
-        topology = form(name, addresses, zones, config.replicas, config.partitions, is_of_copies=is_of_copies)
+        topology = initial_topology(
+            name, addresses, zones, config.replicas, config.partitions, is_of_copies=is_of_copies
+        )
         return topology, {name for name, zone in zones.items() if config.zone and not zone}
 
     async def _ask_members(self, known: Topology, peers: list[Address]) -> Topology | str:
@@ -100,11 +107,11 @@ class Standing:
         """The newest that it knows."""
         return self.membership.topology
 
-    def identity(self, topology: Topology | None = None) -> Identity:
+    def identity(self, topology: Topology | None = None) -> NodeIdentity:
         """How it introduces itself."""
         config = self._config
         topology = topology or self.topology()
-        return Identity(
+        return NodeIdentity(
             MOVING_PROTOCOL if topology.is_changed else PROTOCOL_VERSION,
             topology.cluster_id,
             config.name,

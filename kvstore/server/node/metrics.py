@@ -53,7 +53,7 @@ class Measures:
         standing = cluster.anti_entropy.ledger.standing
         held_back = cluster.tombstone_gc.held_back_by
         gauge("kvstore_epoch", "Number of the topology", lambda: self._topology().epoch)
-        gauge("kvstore_partitions_moving", "Of a change of members", lambda: len(self._topology().moving))
+        gauge("kvstore_partitions_moving", "Of a change of members", lambda: len(self._topology().moving_partitions))
         gauge("kvstore_commits_backlog_rows", "Rows not yet durable", lambda: self._commits.backlog)
         gauge(
             "kvstore_backup_last_timestamp_seconds",
@@ -63,9 +63,9 @@ class Measures:
         gauge("kvstore_cached_keys", "Keys in memory", lambda: len(states.cache))
         gauge("kvstore_cached_bytes", "Estimated memory of them", lambda: states.cache.size_bytes)
         gauge("kvstore_conversations", "Rounds under way", lambda: len(cluster.context.deadlines))
-        gauge("kvstore_quarantined_records", "Damaged, and not whole again yet", lambda: len(states.damaged))
+        gauge("kvstore_quarantined_records", "Damaged, and not whole again yet", lambda: len(states.corrupt))
         gauge("kvstore_recovering_partitions", "Yet to be learned anew", lambda: len(cluster.health.recovering))
-        gauge("kvstore_clock_refused", "1 while this node's wall clock is off", lambda: int(wall_watch.is_barred))
+        gauge("kvstore_clock_refused", "1 while this node's wall clock is off", lambda: int(wall_watch.is_skewed))
         gauge("kvstore_disk_free_bytes", "Room on the disk", lambda: disk.free_bytes)
         gauge("kvstore_log_bytes", "What the write-ahead log holds", self._engine.log_bytes)
         gauge("kvstore_disk_full", "1 while this node is read-only", lambda: int(disk.is_read_only))

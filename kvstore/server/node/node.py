@@ -23,8 +23,8 @@ from kvstore.api.stats_report import Report
 from kvstore.cluster.coordination.reading.replica_inspector import ReplicaInspector
 from kvstore.cluster.coordination.reading.sizes import SizeEntries
 from kvstore.cluster.link.connections import FOUNDER_RETRY_S_MAX
-from kvstore.cluster.link.frames import Home
-from kvstore.cluster.link.span_recorder import Recorder
+from kvstore.cluster.link.frames import LocalNode
+from kvstore.cluster.link.span_recorder import WaitRecorder
 from kvstore.cluster.link.transport import PeerTransport
 from kvstore.cluster.membership.topology import Member, Topology
 from kvstore.cluster.model.locks.register import NotChanged, Register
@@ -95,7 +95,7 @@ class Node:
         self._clock = _clock()
         self._random = SystemRandom()  # nonces and the marks of this run are among what it is asked for
         self._tasks = Tasks()
-        self._recorder = Recorder()
+        self._recorder = WaitRecorder()
         self._use_folder()
         self._is_draining = False
         self.metrics = Metrics()
@@ -120,7 +120,7 @@ class Node:
         standing = self.standing = Standing(config, self._engine, self._commits, self._tasks, tls.get(PEER))
         await standing.find(place, self._clock.wall_ms(), self._admitted_to)
         self.node_id, self._membership, topology = standing.node_id, standing.membership, standing.topology()
-        home = Home(
+        home = LocalNode(
             identity=standing.identity,
             secret=config.cluster_secret,
             tls=tls.get(PEER),
@@ -128,13 +128,13 @@ class Node:
             clock=self._clock,
             random=self._random,
             topology=standing.topology,
-            admit=self._membership.admit,
+            check_peer=self._membership.check_peer,
             on_request=self._on_request,
-            why_refuse=self._why_refuse,
-            mark=lambda: self._cluster.state_loss.mark(),  # noqa: PLW0108 - it is made with the transport
-            on_replies=lambda *told: self._cluster.state_loss.peers.told(*told),  # noqa: PLW0108
-            learn=self._learn,
-            on_knock=self._on_knock,
+            rejection_reason=self._why_refuse,
+            commit_position=lambda: self._cluster.state_loss.mark(),  # noqa: PLW0108 - it is made with the transport
+            on_replies=lambda *told: self._cluster.state_loss.peers.note_commit_sequence(*told),  # noqa: PLW0108
+            on_topology=self._learn,
+            on_discovery=self._on_knock,
             recorder=self._recorder,
         )
         self._transport = PeerTransport(home, self._tasks)
@@ -243,7 +243,7 @@ class Node:
             self._cluster.adopt_topology(topology)
 
     def _enter(self, topology: Topology) -> None:
-        self._transport.meet(topology)
+        self._transport.update_peers(topology)
         self.standing.enter(topology)
         if (reason := self.standing.why_outside()) is not None:
             self._cluster.locks.desk.stop_waiting(reason)

@@ -7,7 +7,7 @@ from pathlib import Path
 from time import monotonic
 from typing import TypeVar
 
-from kvstore.cluster.link.span_recorder import COMMIT, LOAD, Recorder, Wait, joined
+from kvstore.cluster.link.span_recorder import COMMIT, LOAD, RecordedWait, WaitRecorder, join_keys
 from kvstore.storage.engine import CorruptState, ScanPage, StorageBatch
 from kvstore.storage.record import ReplicaState
 from kvstore.storage.sqlite.engine import SqliteEngine
@@ -18,14 +18,16 @@ T = TypeVar("T")
 class TimedEngine(SqliteEngine):
     """Notes the three calls that requests wait for."""
 
-    def __init__(self, folder: Path, recorder: Recorder, on_failure: Callable[[BaseException], None]) -> None:
+    def __init__(self, folder: Path, recorder: WaitRecorder, on_failure: Callable[[BaseException], None]) -> None:
         super().__init__(folder, on_failure=on_failure)
         self._recorder = recorder
-        self._commit_wait: Wait | None = None
+        self._commit_wait: RecordedWait | None = None
 
     async def write(self, batch: StorageBatch) -> None:
         """See Engine. A batch that is held up, and tried again, is one wait."""
-        wait = self._commit_wait = self._commit_wait or self._recorder.begin(COMMIT, joined(batch.states), monotonic())
+        wait = self._commit_wait = self._commit_wait or self._recorder.begin(
+            COMMIT, join_keys(batch.states), monotonic()
+        )
         await super().write(batch)
         self._recorder.end(wait, monotonic())
         self._commit_wait = None
@@ -41,7 +43,7 @@ class TimedEngine(SqliteEngine):
         return await self._timed((), super().scan(prefix, after, limit, values, value_bytes_max))
 
     async def _timed(self, keys: Sequence[bytes], reading: Awaitable[T]) -> T:
-        wait = self._recorder.begin(LOAD, joined(keys), monotonic())
+        wait = self._recorder.begin(LOAD, join_keys(keys), monotonic())
         try:
             return await reading
         finally:

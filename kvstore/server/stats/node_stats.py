@@ -119,7 +119,7 @@ class Vitals:
 
     async def _probe_disk(self) -> None:
         """An idle node knows nothing of its disk until it writes. One that is unfit is left alone."""
-        if self._cluster.health.bars:
+        if self._cluster.health.flags:
             return
         with suppress(TimeoutError, StorageError):
             async with asyncio.timeout(PROBING_S):

@@ -14,7 +14,7 @@ import structlog
 from cryptography import x509
 
 from kvstore.cluster.link.tls import TlsLayer
-from kvstore.cluster.link.tls_failures import EXPIRED, UNKNOWN_AUTHORITY, Failure
+from kvstore.cluster.link.tls_failures import EXPIRED, UNKNOWN_CA, TlsFailure
 from kvstore.server.tls.credentials import load, why_not_of_node
 from kvstore.server.tls.files import TlsFiles
 from kvstore.tls import pem
@@ -26,7 +26,7 @@ GRACE_LOOKS = 6
 QUIET_S = 10.0
 LOG_LINES_MAX = 20
 """In that time each host's failure of one kind is logged once, and so many in all."""
-OWN_EXPIRED = Failure(EXPIRED.label, "this node's own certificate has expired; renew it")
+OWN_EXPIRED = TlsFailure(EXPIRED.label, "this node's own certificate has expired; renew it")
 log = structlog.get_logger()
 
 
@@ -53,8 +53,8 @@ class PortTls:
         self._shown: dict[TlsLayer, _Shown] = {}
         self._refused = ""
         self._is_expired = False
-        self._logged: set[tuple[str, Failure]] = set()
-        self.failures = Counter({EXPIRED.label: 0, UNKNOWN_AUTHORITY.label: 0})
+        self._logged: set[tuple[str, TlsFailure]] = set()
+        self.failures = Counter({EXPIRED.label: 0, UNKNOWN_CA.label: 0})
 
     @property
     def hosts(self) -> list[str]:
@@ -87,16 +87,16 @@ class PortTls:
         """See Tls."""
         self._shown.pop(layer, None)
 
-    def failed(self, layer: TlsLayer, failure: Failure) -> None:
+    def failed(self, layer: TlsLayer, failure: TlsFailure) -> None:
         """See Tls."""
         self.failures[failure.label] += 1
         if not self._logged:
             asyncio.get_running_loop().call_later(QUIET_S, self._logged.clear)
         if (layer.host, failure) not in self._logged and len(self._logged) < LOG_LINES_MAX:
             self._logged.add((layer.host, failure))
-            log.warning("a TLS connection failed", port=self._port, host=layer.host, reason=failure.words)
+            log.warning("a TLS connection failed", port=self._port, host=layer.host, reason=failure.message)
 
-    def why_not_node(self, layer: TlsLayer, name: str) -> str | None:
+    def check_node_certificate(self, layer: TlsLayer, name: str) -> str | None:
         """See Tls."""
         if (fault := why_not_of_node(self._shown[layer].certificate, name)) is None:
             return None
@@ -108,12 +108,12 @@ class PortTls:
         is_overdue = layer in self._shown and self._shown[layer].looks_overdue > 0
         return is_overdue or layer.get_extra_info("sslcontext") is not self._credentials.dialling
 
-    def _objection(self, shown: _Shown, now: datetime) -> Failure | None:
+    def _objection(self, shown: _Shown, now: datetime) -> TlsFailure | None:
         authorities = self._credentials.authorities
         if shown.authorities is not authorities:
             are_kept = shown.authorities is not None and shown.authorities <= authorities
             if not are_kept and not self._credentials.has_issuer_of(shown.certificate):
-                return UNKNOWN_AUTHORITY
+                return UNKNOWN_CA
             shown.authorities = authorities
         return EXPIRED if now > shown.expires else None
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from kvstore.cluster.protocol.trace_messages import Cause, Span
-from kvstore.cluster.tracing.attribution import Share
+from kvstore.cluster.tracing.attribution import TimeShare
 
 HEADER = "KV-Trace"
 """With `true`, a request for a key is answered with its story."""
@@ -28,11 +28,11 @@ class Story(msgspec.Struct, frozen=True):
     consistency: str
     status: int
     took_ms: float
-    spent: list[Share]
+    spent: list[TimeShare]
     """All of took_ms, the largest part first."""
     span: Span
 
 
-def in_words(share: Share) -> str:
+def in_words(share: TimeShare) -> str:
     """Such as `the disk of n2`."""
     return _IN_WORDS[share.cause].format(share.node, share.asked_by)

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.cluster.link.frames import Replies, Requests, decode_replies, decode_requests
+from kvstore.cluster.link.frames import ReplyFrame, RequestFrame, decode_replies, decode_requests
 from kvstore.cluster.model.snapshot_entries import RESTORE_KEY, Entry, Mark
 from kvstore.cluster.protocol.snapshot_messages import CutPage, DropCut, Noted, Pause, ReadCut, Resume
 from kvstore.storage.record import Record
@@ -15,8 +15,8 @@ from kvstore.tools.backup.file import Backup, Damaged, Head, Tail
 SAMPLE = Path(__file__).with_name("format-1.kvbackup")
 HEAD = Head("name", 1, "cluster", "base", b"base.kvbackup")
 ENTRIES = [Entry(b"gone"), Entry(b"key", 2, b"value", "text/plain", 3, {"lock": 4})]
-REQUESTS = Requests(7, 8, 9, [*enumerate([Pause("s", 1), Resume("s"), ReadCut("s", 1, b"k"), DropCut("s", True)])])
-REPLIES = Replies(7, [*enumerate([Noted(1), CutPage({b"k": Record(2, 1, False, b"v")}, b"l")])])
+REQUESTS = RequestFrame(7, 8, 9, [*enumerate([Pause("s", 1), Resume("s"), ReadCut("s", 1, b"k"), DropCut("s", True)])])
+REPLIES = ReplyFrame(7, [*enumerate([Noted(1), CutPage({b"k": Record(2, 1, False, b"v")}, b"l")])])
 
 
 def test_a_backup_is_read_as_it_was_written() -> None:

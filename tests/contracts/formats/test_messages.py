@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import msgspec
 
-from kvstore.cluster.link.frames import Replies, Requests, decode_replies, decode_requests
-from kvstore.cluster.link.handshake import Proof, Rejected, decode_greeting
+from kvstore.cluster.link.frames import ReplyFrame, RequestFrame, decode_replies, decode_requests
+from kvstore.cluster.link.handshake import HandshakeRejected, Proof, decode_handshake
 from kvstore.cluster.model.changes import SETTLE
 from kvstore.cluster.protocol import rebalancing_messages as moving
 from kvstore.cluster.protocol.heartbeat_messages import Alive, Heartbeat
@@ -42,10 +42,10 @@ def test_protocol_5_is_read_as_it_was_written() -> None:
         "9407969200991d010200c000c3000592019132920295339197c4016b030201c20000c3010292039334c401730192049335010292059b"
         "3601c3c2c39102038104cb3fe00000000000000506a26e310000"
     )
-    assert decode_requests(requests) == Requests(7, 8, 9, list(enumerate(REQUESTS)), topology=b"t")
-    assert decode_replies(replies) == Replies(7, list(enumerate(REPLIES)))
-    assert decode_greeting(bytes.fromhex("9403c401700792a4686f737401")) == Proof(b"p", epoch=7, peer=("host", 1))
-    assert decode_greeting(bytes.fromhex("9305a26e6fc40174")) == Rejected("no", topology=b"t")
+    assert decode_requests(requests) == RequestFrame(7, 8, 9, list(enumerate(REQUESTS)), topology=b"t")
+    assert decode_replies(replies) == ReplyFrame(7, list(enumerate(REPLIES)))
+    assert decode_handshake(bytes.fromhex("9403c401700792a4686f737401")) == Proof(b"p", epoch=7, peer=("host", 1))
+    assert decode_handshake(bytes.fromhex("9305a26e6fc40174")) == HandshakeRejected("no", topology=b"t")
 
 
 def test_a_forwarded_change_is_read_with_and_without_its_passes() -> None:

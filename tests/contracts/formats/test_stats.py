@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvstore.cluster.link.frames import Replies, Requests, decode_replies, decode_requests
+from kvstore.cluster.link.frames import ReplyFrame, RequestFrame, decode_replies, decode_requests
 from kvstore.cluster.model.stats import Figures, Times, Traffic
 from kvstore.cluster.protocol.stats_messages import AskStats, Stats
 
@@ -18,5 +18,5 @@ def test_figures_are_read_as_they_were_written() -> None:
         "6e3283a67035305f6d7301a67039395f6d7302a66e6f775f6d7303a6636f6d6d6974c0a86c6f6f705f6c6167c0a77374616c6c6564cb"
         "3fe0000000000000a363707501af6469736b5f667265655f627974657309a5756e66697491a1750000"
     )
-    assert decode_requests(requests) == Requests(7, 8, 9, [(0, AskStats())])
-    assert decode_replies(replies) == Replies(7, [(0, Stats(FIGURES))])
+    assert decode_requests(requests) == RequestFrame(7, 8, 9, [(0, AskStats())])
+    assert decode_replies(replies) == ReplyFrame(7, [(0, Stats(FIGURES))])

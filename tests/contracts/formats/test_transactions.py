@@ -9,7 +9,7 @@ from kvstore.api.paths import RANDOM_KEY
 from kvstore.api.sessions import Versions
 from kvstore.backends.file.store import FileStore
 from kvstore.client.sync_client import Client
-from kvstore.cluster.link.frames import Replies, Requests, decode_replies, decode_requests
+from kvstore.cluster.link.frames import ReplyFrame, RequestFrame, decode_replies, decode_requests
 from kvstore.cluster.model import intents, operations
 from kvstore.cluster.model.requests import Fence
 from kvstore.cluster.protocol import watch_messages as watch
@@ -64,8 +64,8 @@ def test_protocol_6_is_read_as_it_was_written() -> None:
         "9407949200921b9607010203970201c2c4036f6c64a17400c091a26e319201923cc39202963d0102919601c4016b970303c2c4036e65"
         "77a17400c0c30602c2c39203933e9192c4016b01c30000"
     )
-    assert decode_requests(requests) == Requests(7, 8, 9, list(enumerate(REQUESTS)))
-    assert decode_replies(replies) == Replies(7, list(enumerate(REPLIES)))
+    assert decode_requests(requests) == RequestFrame(7, 8, 9, list(enumerate(REQUESTS)))
+    assert decode_replies(replies) == ReplyFrame(7, list(enumerate(REPLIES)))
 
 
 def test_intents_and_decisions_are_read_as_they_were_written() -> None:

@@ -17,7 +17,14 @@ from urllib.parse import quote
 import msgspec
 import pytest
 
-from kvstore.cluster.link.handshake import PROTOCOL_VERSION, Hello, Identity, Proof, Rejected, decode_greeting
+from kvstore.cluster.link.handshake import (
+    PROTOCOL_VERSION,
+    HandshakeRejected,
+    Hello,
+    NodeIdentity,
+    Proof,
+    decode_handshake,
+)
 from tests.support.cluster_harness import ClusterHarness, wait_until
 
 MIB = 1 << 20
@@ -230,15 +237,15 @@ def test_noise_at_the_peers_port_is_hung_up_on(cluster3: ClusterHarness, noise: 
 
 def test_a_wrong_secret_opens_nothing(cluster3: ClusterHarness) -> None:
     overview = ask(cluster3, "GET", "/v1/cluster").json
-    identity = Identity(PROTOCOL_VERSION, overview["cluster_id"], "n1", "00" * 16, "", "127.0.0.1:1")
+    identity = NodeIdentity(PROTOCOL_VERSION, overview["cluster_id"], "n1", "00" * 16, "", "127.0.0.1:1")
     with peer_socket(cluster3) as peer:
         for greeting in (Hello(identity, "n2", b"n" * 16), Proof(b"p" * 32)):
             encoded = msgspec.msgpack.encode(greeting)
             peer.sendall(len(encoded).to_bytes(4, "big") + encoded)
         received = read_all(peer)
     first = int.from_bytes(received[:4], "big")
-    last = decode_greeting(received[4 + first + 4 :])
-    assert isinstance(last, Rejected)
+    last = decode_handshake(received[4 + first + 4 :])
+    assert isinstance(last, HandshakeRejected)
     assert "wrong cluster secret" in last.reason
     wait_until(lambda: "wrong cluster secret" in cluster3.log("n2"), "the log of n2 to say why")
 

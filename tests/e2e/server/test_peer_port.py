@@ -16,16 +16,16 @@ import pytest
 from kvstore.cluster.link.frames import FRAME_BYTES_MAX, LENGTH_BYTES
 from kvstore.cluster.link.handshake import (
     PROTOCOL_VERSION,
-    Greeting,
+    HandshakeMessage,
+    HandshakeReady,
+    HandshakeRejected,
     Hello,
-    Identity,
+    NodeIdentity,
     Proof,
-    Ready,
-    Rejected,
     Welcome,
-    decode_greeting,
-    encode_greeting,
-    prove,
+    compute_proof,
+    decode_handshake,
+    encode_handshake,
 )
 from kvstore.cluster.protocol.versions import MOVING_PROTOCOL
 from tests.support.cluster_harness import ClusterHarness, wait_until
@@ -71,23 +71,23 @@ class Stranger:
         host, _, port = address.partition(":")
         self.socket = socket.create_connection((host, int(port)), timeout=30)
 
-    def say(self, greeting: Greeting) -> None:
+    def say(self, greeting: HandshakeMessage) -> None:
         """Sends a greeting as a frame."""
-        self.frame(encode_greeting(greeting))
+        self.frame(encode_handshake(greeting))
 
     def frame(self, payload: bytes) -> None:
         """Sends a frame."""
         self.socket.sendall(len(payload).to_bytes(LENGTH_BYTES, "big") + payload)
 
-    def hear(self) -> Greeting:
+    def hear(self) -> HandshakeMessage:
         """The next greeting."""
-        greeting: Greeting = decode_greeting(self._read(int.from_bytes(self._read(LENGTH_BYTES), "big")))
+        greeting: HandshakeMessage = decode_handshake(self._read(int.from_bytes(self._read(LENGTH_BYTES), "big")))
         return greeting
 
     def hear_no(self) -> str:
         """The reason of the refusal, after which the node hangs up."""
         no = self.hear()
-        assert isinstance(no, Rejected), no
+        assert isinstance(no, HandshakeRejected), no
         self.is_cut_off()
         return no.reason
 
@@ -101,15 +101,15 @@ class Stranger:
             pass
         return said
 
-    def shake_hands(self, identity: Identity) -> None:
+    def shake_hands(self, identity: NodeIdentity) -> None:
         """A whole handshake, as a member would."""
         hello = Hello(identity, "n1", NONCE)
         self.say(hello)
         welcome = self.hear()
         assert isinstance(welcome, Welcome), welcome
-        assert welcome.proof == prove(SECRET, "listener", hello, welcome.identity, welcome.nonce)
-        self.say(Proof(prove(SECRET, "dialler", hello, welcome.identity, welcome.nonce)))
-        assert isinstance(self.hear(), Ready)
+        assert welcome.proof == compute_proof(SECRET, "listener", hello, welcome.identity, welcome.nonce)
+        self.say(Proof(compute_proof(SECRET, "dialler", hello, welcome.identity, welcome.nonce)))
+        assert isinstance(self.hear(), HandshakeReady)
 
     def _read(self, count: int) -> bytes:
         said = b""
@@ -127,16 +127,16 @@ def stranger(guarded: ClusterHarness, n1: Client) -> Iterator[Stranger]:
     stranger.socket.close()
 
 
-def as_n2(client: Client, **other: str | int) -> Identity:
+def as_n2(client: Client, **other: str | int) -> NodeIdentity:
     """What n2 says of itself, with something else in places."""
     cluster = client.call("GET", "/v1/cluster").json()
     n2 = next(member for member in cluster["members"] if member["name"] == "n2")
     asking = Stranger(n2["peer"])
-    asking.say(Hello(Identity(PROTOCOL_VERSION, cluster["cluster_id"], "n1", "", "", ""), "n2", NONCE))
+    asking.say(Hello(NodeIdentity(PROTOCOL_VERSION, cluster["cluster_id"], "n1", "", "", ""), "n2", NONCE))
     welcome = asking.hear()
     asking.socket.close()
     assert isinstance(welcome, Welcome), welcome
-    assert welcome.identity.folder == n2["incarnation"]
+    assert welcome.identity.data_dir_incarnation == n2["incarnation"]
     return msgspec.structs.replace(welcome.identity, **other)
 
 
@@ -161,10 +161,10 @@ def wait_logged(cluster: ClusterHarness, *words: str) -> None:
 )
 def test_a_secret_is_the_same_however_its_text_was_saved(saved: bytes, means: bytes | None) -> None:
     """And other bytes are what they are, as all are to older nodes, which don't say which run of theirs this is."""
-    today, older = (Identity(PROTOCOL_VERSION, "c", "n1", incarnation, "", "") for incarnation in ("i.run", "i"))
+    today, older = (NodeIdentity(PROTOCOL_VERSION, "c", "n1", incarnation, "", "") for incarnation in ("i.run", "i"))
     for peer, understood in ((today, means or saved), (older, saved)):
         said = ("dialler", Hello(peer, "n2", NONCE), today, NONCE)
-        assert prove(saved, *said) == hmac.new(understood, msgspec.msgpack.encode(said), sha256).digest()
+        assert compute_proof(saved, *said) == hmac.new(understood, msgspec.msgpack.encode(said), sha256).digest()
 
 
 @pytest.mark.parametrize(
@@ -200,7 +200,7 @@ def test_a_stranger_without_the_secret_is_refused(guarded: ClusterHarness, n1: C
     stranger.say(hello)
     welcome = stranger.hear()
     assert isinstance(welcome, Welcome)
-    stranger.say(Proof(prove(b"another secret", "dialler", hello, welcome.identity, welcome.nonce)))
+    stranger.say(Proof(compute_proof(b"another secret", "dialler", hello, welcome.identity, welcome.nonce)))
     assert "wrong cluster secret" in stranger.hear_no()
     wait_logged(guarded, "n2", "wrong cluster secret")
 
@@ -238,7 +238,7 @@ def test_who_does_not_answer_at_the_members_address_is_refused_though_it_knows_t
     stranger.say(hello)
     welcome = stranger.hear()
     assert isinstance(welcome, Welcome)
-    stranger.say(Proof(prove(SECRET, "dialler", hello, welcome.identity, welcome.nonce)))
+    stranger.say(Proof(compute_proof(SECRET, "dialler", hello, welcome.identity, welcome.nonce)))
     assert "start each of them with --new-cluster" in stranger.hear_no()
     Stranger(guarded.peer_address("n1")).shake_hands(as_n2(n1))
 
@@ -250,7 +250,7 @@ def test_an_unknown_name_is_refused_though_it_knows_the_secret(
     stranger.say(hello)
     welcome = stranger.hear()
     assert isinstance(welcome, Welcome)
-    stranger.say(Proof(prove(SECRET, "dialler", hello, welcome.identity, welcome.nonce)))
+    stranger.say(Proof(compute_proof(SECRET, "dialler", hello, welcome.identity, welcome.nonce)))
     assert "no member" in stranger.hear_no()
     wait_logged(guarded, "n9", "no member")
 

@@ -15,18 +15,18 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from kvstore.cluster.link.frames import LENGTH_BYTES, framed
+from kvstore.cluster.link.frames import LENGTH_BYTES, add_length_prefix
 from kvstore.cluster.link.handshake import (
-    ANYBODY,
+    ANY_NODE,
     PROTOCOL_VERSION,
-    Greeting,
+    HandshakeMessage,
     Hello,
-    Identity,
+    NodeIdentity,
     Proof,
     Welcome,
-    decode_greeting,
-    encode_greeting,
-    prove,
+    compute_proof,
+    decode_handshake,
+    encode_handshake,
 )
 from kvstore.tls.authority import Authority
 from tests.support.cli_runner import Cli
@@ -63,12 +63,12 @@ def metric(node: ClusterHarness, name: str) -> float:
 
 
 def hello(name: str, dialled: str) -> Hello:
-    return Hello(Identity(PROTOCOL_VERSION, "kvstore", name, "a.b", "", ""), dialled, b"0")
+    return Hello(NodeIdentity(PROTOCOL_VERSION, "kvstore", name, "a.b", "", ""), dialled, b"0")
 
 
-def greet(connection: socket.socket, greeting: Greeting) -> Greeting:
-    connection.sendall(framed(encode_greeting(greeting)))
-    return decode_greeting(connection.recv(4096)[LENGTH_BYTES:])
+def greet(connection: socket.socket, greeting: HandshakeMessage) -> HandshakeMessage:
+    connection.sendall(add_length_prefix(encode_handshake(greeting)))
+    return decode_handshake(connection.recv(4096)[LENGTH_BYTES:])
 
 
 @pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
@@ -119,7 +119,7 @@ def test_the_node_hears_why_it_is_refused(node: ClusterHarness, tmp_path: Path) 
     logged(node, "n1", "for the wrong name")
 
 
-@pytest.mark.parametrize("dialled", ["n1", ANYBODY])
+@pytest.mark.parametrize("dialled", ["n1", ANY_NODE])
 def test_who_calls_as_a_node_needs_that_nodes_certificate(
     node: ClusterHarness, authority: Authority, dialled: str
 ) -> None:
@@ -139,8 +139,8 @@ def test_who_is_called_as_a_node_needs_that_nodes_certificate(tmp_path: Path) ->
         with socket.create_server(("127.0.0.1", int(cluster.peer_address("n2").split(":")[1]))) as server:
             cluster.spawn("n1")
             with tls.wrap_socket(server.accept()[0], server_side=True) as connection:
-                caller = decode_greeting(connection.recv(4096)[LENGTH_BYTES:]).identity
-                connection.sendall(framed(encode_greeting(Welcome(replace(caller, name="n2"), b"", b""))))
+                caller = decode_handshake(connection.recv(4096)[LENGTH_BYTES:]).identity
+                connection.sendall(add_length_prefix(encode_handshake(Welcome(replace(caller, name="n2"), b"", b""))))
                 assert b"must name the node n2, and names n3" in connection.recv(4096)
         logged(cluster, "n1", "must name the node n2, and names n3")
 
@@ -152,10 +152,10 @@ def test_another_server_of_the_authority_is_not_asked_who_the_members_are(tmp_pa
         cluster.spawn("n1")
         logged(cluster, "n1", "http listens")
         with dial(cluster.peer_address("n1"), web) as connection:
-            n1 = greet(connection, hello("web", ANYBODY)).identity
+            n1 = greet(connection, hello("web", ANY_NODE)).identity
         with dial(cluster.peer_address("n1"), web) as connection, socket.create_server(("127.0.0.1", 0)) as own:
             first = Hello(replace(n1, name="web"), "n1", b"0")
-            proof = prove(b"", "dialler", first, n1, greet(connection, first).nonce)
+            proof = compute_proof(b"", "dialler", first, n1, greet(connection, first).nonce)
             assert "no member" in greet(connection, Proof(proof, 9, own.getsockname())).reason
             assert not select.select([own], [], [], 0)[0]
 

@@ -12,7 +12,7 @@ from kvstore.cluster.coordination.writing import rounds
 from kvstore.cluster.coordination.writing.batch import batch_of_one
 from kvstore.cluster.coordination.writing.primary import Primary
 from kvstore.cluster.coordination.writing.strong_rounds import AcceptRound
-from kvstore.cluster.link.frames import Requests, decode_requests, encode
+from kvstore.cluster.link.frames import RequestFrame, decode_requests, encode
 from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.model.changes import Compute, Computed, Put
 from kvstore.cluster.model.requests import (
@@ -184,7 +184,7 @@ async def test_what_leaves_memory_before_a_round_is_decided_gets_to_disk_all_the
     cluster = await form_cluster()
     node = cluster.nodes[1]
     node.replica.states.cache._bytes_max = 1
-    node.replica.states.cache.ever_held.is_complete = False  # so that keys are looked for on disk
+    node.replica.states.cache.key_filter.is_complete = False  # so that keys are looked for on disk
     keys = MANY_KEYS[:10]
     ballots = [node.ballots.tick() for _ in keys]
     records = [Record(ballot, ballot, False, b"value") for ballot in ballots]
@@ -259,7 +259,7 @@ async def test_a_replica_that_left_a_write_out_is_not_counted() -> None:
     """It is full, and nobody has heard of it yet; with the third silent there is no majority."""
     cluster, keys = await prepared(3)
     cluster.network.treat(Fate.SILENT, target=2)
-    cluster.nodes[1].health.bar(HealthFlag.READ_ONLY, "its disk is full")
+    cluster.nodes[1].health.set_flag(HealthFlag.READ_ONLY, "its disk is full")
     outcomes = await put_all(cluster, keys, b"after", timeout_s=1)
     assert all(isinstance(outcome, Unknown) and outcome.needed == 2 for outcome in outcomes)
     assert all(cluster.values_on_disk(key) == [b"after", b"before", b"before"] for key in keys)
@@ -428,7 +428,7 @@ async def test_a_callback_that_fails_does_not_hold_up_the_others() -> None:
 async def test_a_write_whose_next_step_fails_does_not_hold_up_the_others(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster, keys = await prepared(3)
     cluster.network.treat(Fate.SILENT, target=2)
-    cluster.nodes[1].replica.states.exclude(keys[0], "its record is damaged")
+    cluster.nodes[1].replica.states.mark_corrupt(keys[0], "its record is damaged")
 
     def fail(*_: object) -> None:
         raise RuntimeError("this one fails")
@@ -468,6 +468,6 @@ async def test_what_is_no_value_counts_as_well(monkeypatch: pytest.MonkeyPatch) 
     rounds_sent = [request for target, request in said if isinstance(request, AcceptMany) and target == 1]
     assert len(rounds_sent) > 3
     for request in rounds_sent:
-        frame = encode(Requests(1, 1, 1, [(1, request)]))
+        frame = encode(RequestFrame(1, 1, 1, [(1, request)]))
         assert len(frame) < 10_000 + 1_200
         assert decode_requests(frame).items == [(1, request)]

@@ -128,7 +128,7 @@ async def test_what_a_comparison_of_many_keys_moves() -> None:
     trees = HashTrees(64, {})
     for number, key in enumerate(keys, start=1):
         base.states[key] = ReplicaState(number, Record(number, number, False, b"value"))
-        leaf, total = trees.exchange(hash_of(key), 0, digest(key, number))
+        leaf, total = trees.replace_digest(hash_of(key), 0, digest(key, number))
         base.leaves[leaf] = total
     folders = {node_id: MemoryFolder(states=dict(base.states), leaves=dict(base.leaves)) for node_id in range(2)}
     cluster = await form_cluster(2, partitions=64, anti_entropy_interval_s=INTERVAL_S, folders=folders)
@@ -390,7 +390,7 @@ async def test_a_peer_that_becomes_unfit_in_the_middle_is_asked_no_more() -> Non
     for key in MANY_KEYS[:400]:
         await plant(cluster, key, new_record(cluster), [2])
     for node in cluster.nodes[:2]:
-        told = partial(node.peer_health.told, 2, HealthFlag.RECOVERING)
+        told = partial(node.peer_health.note_flags, 2, HealthFlag.RECOVERING)
         cluster.network.treat(Fate.DELIVERED, Read, source=node.node_id, target=2, then=told)
     said = watch(cluster)
     await until(lambda: kinds(said, Read), 20)
@@ -436,7 +436,7 @@ async def test_a_replica_that_recovers_is_left_alone_and_leaves_others_alone(bar
     record = new_record(cluster)
     fitness = cluster.nodes[barred].health
     fitness.recovering.update(range(8))
-    fitness.bar(HealthFlag.RECOVERING, "recovering")
+    fitness.set_flag(HealthFlag.RECOVERING, "recovering")
     await plant(cluster, b"key", record, [1])
     partitions = [(cluster.nodes[1].trees.partition_of(b"key"), 0)]
     assert isinstance(await answer_of(cluster.nodes[barred], CompareRoots(1, partitions, [])), Unhealthy)
@@ -446,7 +446,7 @@ async def test_a_replica_that_recovers_is_left_alone_and_leaves_others_alone(bar
     assert [request for _, target, request in said if target == barred and isinstance(request, Accept)] == []
     assert [request for source, _, request in said if source == barred and isinstance(request, COMPARING)] == []
     fitness.recovering.clear()
-    fitness.clear(HealthFlag.RECOVERING)
+    fitness.clear_flag(HealthFlag.RECOVERING)
     await until(partial(all_hold, cluster, {b"key": record}), 20)
 
 
@@ -457,8 +457,8 @@ async def test_a_replica_without_room_is_not_pressed_and_gives_what_it_has() -> 
     await plant(cluster, b"there", newer_there, [2])
     await plant(cluster, b"here", newer_here, [0])
     cluster.nodes[2].engine.folder.bytes_free = 1 << 10
-    await until(lambda: cluster.nodes[2].health.bars & HealthFlag.READ_ONLY)
-    await until(lambda: cluster.nodes[0].peer_health.bars.get(2))
+    await until(lambda: cluster.nodes[2].health.flags & HealthFlag.READ_ONLY)
+    await until(lambda: cluster.nodes[0].peer_health.flags.get(2))
     said = watch(cluster)
     await until(lambda: held(cluster, b"there").count(newer_there) == 3, 20)
     await asyncio.sleep(20 * INTERVAL_S)
@@ -583,7 +583,7 @@ async def test_what_a_floor_covers_is_not_sent_and_the_lower_floor_rises(behind:
     partition = cluster.nodes[0].trees.partition_of(b"key")
     await asyncio.sleep(0.1)
     said = watch(cluster)
-    cluster.nodes[behind].replica.gates.seal(partition, tombstone.ballot)  # it had confirmed, as all had
+    cluster.nodes[behind].replica.barriers.commit(partition, tombstone.ballot)  # it had confirmed, as all had
     for node_id in {0, 1, 2} - {behind}:
         gone, ticket = await cluster.nodes[node_id].replica.partitions.purge(
             partition, tombstone.ballot, unix_ms_of(tombstone.ballot)
@@ -591,7 +591,7 @@ async def test_what_a_floor_covers_is_not_sent_and_the_lower_floor_rises(behind:
         await cluster.nodes[node_id].commits.wait(ticket)
         assert gone == 1
     await until(lambda: held(cluster, b"key") == [None, None, None], 20)
-    assert all(node.watermarks.floors.get(partition) == tombstone.ballot for node in cluster.nodes)
+    assert all(node.watermarks.gc_watermarks.get(partition) == tombstone.ballot for node in cluster.nodes)
     await asyncio.sleep(ROUNDS_S)
     assert held(cluster, b"key") == [None, None, None]
     assert kinds(said, Accept, Prepare, Forward) == {}
@@ -613,7 +613,7 @@ async def test_a_tombstone_that_can_t_go_yet_does_not_rise_from_the_dead(behind:
     assert held(cluster, b"key").count(None) == 2
     assert kinds(said, CompareEntries), "it was seen"
     assert kinds(said, Accept, Prepare, Forward) == {}
-    assert all(node.watermarks.floors.get(partition) == tombstone.ballot for node in cluster.nodes)
+    assert all(node.watermarks.gc_watermarks.get(partition) == tombstone.ballot for node in cluster.nodes)
     assert cluster.nodes[behind].anti_entropy.ledger.standing() == (8, 0, 0), "there is nothing to be done about it"
 
 

@@ -10,7 +10,7 @@ import pytest
 from kvstore.cluster.coordination.writing.batch import ChangeBatch
 from kvstore.cluster.coordination.writing.rounds import ROUND_BYTES_MAX
 from kvstore.cluster.coordination.writing.strong_rounds import AcceptRound
-from kvstore.cluster.link.connections import OnAnswer
+from kvstore.cluster.link.connections import OnReply
 from kvstore.cluster.model.changes import Put
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import (
@@ -37,7 +37,7 @@ from kvstore.cluster.protocol.messages import (
     Respond,
 )
 from kvstore.cluster.replica.hash_trees import HashTrees
-from kvstore.cluster.replica.states import MANY
+from kvstore.cluster.replica.states import BULK_KEYS_MIN
 from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record
 from tests.support.in_process_cluster import GRACE_S, MANY_KEYS, PARTITIONS, Cluster, Fate, Node, Told, form_cluster
@@ -167,7 +167,7 @@ async def test_a_round_is_cut_where_its_values_are_large() -> None:
 
 async def test_those_that_one_replica_leaves_out_do_not_scatter_the_others() -> None:
     cluster, keys = await prepared()
-    cluster.nodes[1].replica.states.exclude(keys[3], "its record is damaged")
+    cluster.nodes[1].replica.states.mark_corrupt(keys[3], "its record is damaged")
     cluster.network.treat(Fate.DELIVERED, AcceptMany, target=2, answer_after_s=0.01)
     calls: list[WriteOutcomes] = []
     requests = [WriteRequest(key, b"new", "", Level.STRONG, 2, 5.0) for key in keys]
@@ -183,7 +183,7 @@ async def test_a_slow_replica_holds_on_to_nothing_of_a_batch_that_has_ended() ->
     rounds = []
     send = transport.send
 
-    def keep(node_id: int, request: Request, on_answer: OnAnswer) -> None:
+    def keep(node_id: int, request: Request, on_answer: OnReply) -> None:
         if node_id == 2 and isinstance(request, AcceptMany):
             rounds.append(on_answer.__self__)  # type: ignore[attr-defined]
         else:
@@ -316,15 +316,15 @@ async def test_many_at_once_are_decided_as_one_after_the_other(seed: int) -> Non
     cluster = await form_cluster()
     together = cluster.nodes[1]
     alone = cluster.nodes[2]
-    keys = MANY_KEYS[: 2 * MANY]
+    keys = MANY_KEYS[: 2 * BULK_KEYS_MIN]
     ballots = [cluster.nodes[0].ballots.tick() for _ in range(200)]
-    await put(cluster, keys[:MANY], b"there")
+    await put(cluster, keys[:BULK_KEYS_MIN], b"there")
     for key in keys:  # in memory from here on: what has to be loaded is answered otherwise
         await cluster.ask(1, Read(key, value=False))
         await cluster.ask(2, Read(key, value=False))
     for _ in range(10):
         sent = []
-        for _ in range(random.randrange(1, 3 * MANY)):
+        for _ in range(random.randrange(1, 3 * BULK_KEYS_MIN)):
             ballot = random.choice(ballots) + (random.randrange(3) << 22)
             weak = random.random() < 0.4
             next_ballot = NONE if weak else ballot + (random.randrange(3) << 10)
@@ -344,7 +344,7 @@ async def test_what_is_not_on_disk_yet_stays_in_memory() -> None:
     """However little room there is: read from disk, it would have forgotten what it has just promised."""
     cluster = await form_cluster()
     node = cluster.nodes[1]
-    keys = MANY_KEYS[: 4 * MANY]
+    keys = MANY_KEYS[: 4 * BULK_KEYS_MIN]
     ballots = [cluster.nodes[0].ballots.tick() for _ in range(len(keys) + 1)]
     for key in keys:
         await cluster.ask(1, Read(key, value=False))

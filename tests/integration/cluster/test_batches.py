@@ -150,7 +150,7 @@ async def test_what_was_not_sent_goes_on_to_others() -> None:
 @pytest.mark.parametrize("bar", [HealthFlag.READ_ONLY, HealthFlag.RECOVERING])
 async def test_what_the_primary_refuses_goes_on_to_others(bar: HealthFlag) -> None:
     cluster = await form_cluster()
-    cluster.nodes[1].health.bar(bar, "for the test")  # nobody has heard of it yet
+    cluster.nodes[1].health.set_flag(bar, "for the test")  # nobody has heard of it yet
     outcomes = await put(cluster, 0, KEYS)
     assert all(isinstance(outcome, Written) for outcome in outcomes)
 
@@ -310,7 +310,7 @@ async def test_two_puts_of_one_key_take_turns() -> None:
 def hang(cluster: Cluster, key: bytes) -> None:
     """Two of its replicas take part in nothing for it."""
     for node_id in (1, 2):
-        cluster.nodes[node_id].replica.states.exclude(key, "damaged")
+        cluster.nodes[node_id].replica.states.mark_corrupt(key, "damaged")
 
 
 async def test_one_that_hangs_holds_up_none_of_the_others() -> None:

@@ -47,7 +47,7 @@ async def test_a_record_in_quarantine_is_listed_by_another_replica(level: Level)
     assert isinstance(listed, Listed)
     assert "n2" not in listed.replicas
     cluster.network.heal()
-    await until(lambda: not cluster.nodes[2].replica.states.damaged)
+    await until(lambda: not cluster.nodes[2].replica.states.corrupt)
     listed = await cluster.page(2, b"key-", level=Level.WEAK)
     assert keys_of(listed) == KEYS
     assert isinstance(listed, Listed)
@@ -110,7 +110,7 @@ async def test_a_record_that_becomes_whole_while_it_is_listed_is_not_left_out(mo
         scans += 1
         page = await scan(prefix, after, limit, values, value_bytes_max)
         cluster.network.heal()
-        await until(lambda: not node.replica.states.damaged)
+        await until(lambda: not node.replica.states.corrupt)
         return page
 
     monkeypatch.setattr(node.engine, "scan", slow)

@@ -132,7 +132,7 @@ async def test_what_a_replica_says_of_a_digest_read() -> None:
     node.disk.set()
     await until(lambda: answered)
     assert await cluster.ask(1, digest_read) == Digests([there.ballot, UNSEEN, NONE, ballot])  # type: ignore[arg-type]
-    node.health.bar(HealthFlag.RECOVERING, "it lost its memory")
+    node.health.set_flag(HealthFlag.RECOVERING, "it lost its memory")
     assert await cluster.ask(1, digest_read) == Digests([UNSEEN] * 4)  # type: ignore[arg-type]
 
 
@@ -227,7 +227,7 @@ async def test_what_this_node_has_not_in_memory_is_not_compared() -> None:
 @pytest.mark.parametrize("bar", [HealthFlag.READ_ONLY, HealthFlag.UNVERIFIED])
 async def test_a_node_that_is_not_fit_does_not_go_by_what_it_holds(bar: HealthFlag) -> None:
     cluster = await agreeing(without=None)
-    cluster.nodes[0].health.bar(bar, "something stands against it")
+    cluster.nodes[0].health.set_flag(bar, "something stands against it")
     said = watch(cluster)
     assert values(await get_all(cluster, KEYS)) == [b"value of " + key for key in KEYS]
     assert DigestRead not in kinds(said)

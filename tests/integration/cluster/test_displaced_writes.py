@@ -21,7 +21,7 @@ async def keep_aside(cluster: Cluster, node_id: int, key: bytes, value: bytes) -
     ballot = node.ballots.tick()
     record = Record(ballot, ballot, True, value)
     kept = asyncio.Event()
-    node.replica.states.keep_aside(key, record, kept.set)
+    node.replica.states.store_displaced(key, record, kept.set)
     await kept.wait()
     return record
 
@@ -143,7 +143,7 @@ async def test_a_merge_brings_along_the_replica_that_refused_although_a_majority
         await cluster.ask(node_id, Accept(b"key", record, 0))
     await cluster.ask(2, Prepare(b"key", cluster.nodes[2].ballots.tick()))
     kept = asyncio.Event()
-    cluster.nodes[1].replica.states.keep_aside(b"key", record, kept.set)
+    cluster.nodes[1].replica.states.store_displaced(b"key", record, kept.set)
     await kept.wait()
     await asyncio.sleep(2 * INTERVAL_S)
     assert cluster.values_on_disk(b"key") == [b"value"] * 3

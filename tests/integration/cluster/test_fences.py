@@ -188,10 +188,10 @@ async def test_a_fenced_deletion_is_not_purged_and_keeps_no_floor_busy() -> None
     assert is_refused(await cluster.put(2, KEY, b"late", fence=STALE))
     await until(lambda: not any(node.tombstone_gc.held_back_by for node in cluster.nodes))
     partition = cluster.nodes[0].trees.partition_of(KEY)
-    floors = [node.watermarks.floors[partition] for node in cluster.nodes]
+    floors = [node.watermarks.gc_watermarks[partition] for node in cluster.nodes]
     for _ in range(3):  # nothing there to purge: the floor stays where it is, but for the rare look at the others
         await cluster.nodes[0].tombstone_gc.pass_over()
-        places = cluster.nodes[0].trees.places_of(partition)
+        places = cluster.nodes[0].trees.partition_bounds(partition)
         assert await cluster.nodes[0].engine.purgeable(*places, floors[0], 0) == []
     assert_trees_are_right(cluster)
 
@@ -339,7 +339,7 @@ async def test_a_fenced_tombstone_that_somebody_lacks_is_sent_though_a_floor_cov
     await plant(cluster, Record(ballot, ballot, False, None, fences={"lock": 7}), [0, 1])
     floor = cluster.nodes[0].ballots.tick()
     for node in cluster.nodes:
-        node.replica.partitions.raise_floor(node.trees.partition_of(KEY), floor)
+        node.replica.partitions.raise_watermark(node.trees.partition_of(KEY), floor)
     await until(lambda: fences(cluster) == [{"lock": 7}] * 3, 60)
     await until(lambda: len(roots(cluster)) == 1, 30)
 
@@ -348,7 +348,7 @@ async def test_a_fenced_tombstone_that_somebody_lacks_is_sent_though_a_floor_cov
 
 
 async def recovered(node: Node) -> None:
-    await until(lambda: not node.health.bars & (HealthFlag.UNVERIFIED | HealthFlag.RECOVERING))
+    await until(lambda: not node.health.flags & (HealthFlag.UNVERIFIED | HealthFlag.RECOVERING))
 
 
 async def missed_by(cluster: Cluster, node_id: int) -> None:
@@ -377,7 +377,7 @@ async def test_recovery_loses_no_fence(missed: int, forgets: int, is_older: bool
     await missed_by(cluster, missed)
     await cluster.end(forgets)
     node = await cluster.begin(forgets, folder)
-    await until(lambda: node.health.bars & HealthFlag.RECOVERING)
+    await until(lambda: node.health.flags & HealthFlag.RECOVERING)
     await recovered(node)
     if missed != forgets:
         other = 3 - missed - forgets
@@ -409,7 +409,7 @@ async def test_a_damaged_record_comes_back_with_all_fences(damaged: int) -> None
     row = node.engine.folder.number_of(KEY)
     node.engine.damage(KEY, "its checksum is wrong")
     await node.state_loss.quarantine.found([CorruptRow(row, KEY, "its checksum is wrong")])
-    await until(lambda: KEY not in node.replica.states.damaged and KEY in node.engine.folder.states)
+    await until(lambda: KEY not in node.replica.states.corrupt and KEY in node.engine.folder.states)
     of_the_others = ({"lock": 5, "other": 3}, {"lock": 7, "other": 1}, {"lock": 7, "other": 3})
     assert fences(cluster)[damaged] == of_the_others[damaged]
     await asyncio.sleep(1)  # its leaf is summed up anew
@@ -425,7 +425,7 @@ async def test_leaves_that_are_summed_up_anew_have_the_fences_in_them() -> None:
     node = cluster.nodes[0]
     leaf = node.trees.leaf_of(KEY)
     node.trees.set_sum(leaf, 4711)
-    await node.replica.relearning.rebuild_leaf(leaf)
+    await node.replica.restorer.rebuild_leaf(leaf)
     assert_trees_are_right(cluster)
     sums = {leaf: total for leaf, total in node.engine.folder.leaves.items() if total}
     assert await node.trees.rebuild(node.engine) == sums

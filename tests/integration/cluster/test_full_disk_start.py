@@ -45,7 +45,7 @@ async def test_it_is_read_through(level: Level) -> None:
 
 async def test_it_is_half_of_a_reading_majority_and_no_half_of_a_writing_one() -> None:
     cluster, node, folder = await started_without_room()
-    assert node.health.bars == HealthFlag.READ_ONLY | HealthFlag.STUCK
+    assert node.health.flags == HealthFlag.READ_ONLY | HealthFlag.STUCK
     cluster.network.cut_off(0)
     for at in (1, 2):
         read = await cluster.get(at, KEY)
@@ -56,14 +56,14 @@ async def test_it_is_half_of_a_reading_majority_and_no_half_of_a_writing_one() -
     cluster.network.rejoin(0)
     sequence = folder.commit_sequence
     folder.bytes_free = 1 << 40
-    await until(lambda: not node.health.bars)
+    await until(lambda: not node.health.flags)
     assert folder.commit_sequence > sequence
     assert folder.metadata[UNVERIFIED_FROM] == b""
     await asyncio.sleep(A_WHILE_S)
     assert isinstance(await cluster.put(2, KEY, b"more", needed=3), Written)
     await cluster.end(2)
     again = await cluster.begin(2, folder)
-    await until(lambda: not again.health.bars)
+    await until(lambda: not again.health.flags)
     assert not again.state_loss.recovery.progress.partitions_done, "nothing was lost"
 
 
@@ -76,8 +76,8 @@ async def test_it_answers_nothing_before_its_memory_is_known_to_be_whole() -> No
         cluster.network.cut_off(node_id)
     node = await cluster.begin(2, folder)
     await asyncio.sleep(A_WHILE_S)
-    assert node.health.bars & HealthFlag.UNVERIFIED
+    assert node.health.flags & HealthFlag.UNVERIFIED
     assert isinstance(await cluster.ask(2, Read(KEY, value=True)), Unhealthy)
     cluster.network.rejoin(0)
-    await until(lambda: not node.health.bars & HealthFlag.UNVERIFIED)
+    await until(lambda: not node.health.flags & HealthFlag.UNVERIFIED)
     assert isinstance(await cluster.ask(2, Read(KEY, value=True)), Held)

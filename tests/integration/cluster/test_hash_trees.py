@@ -36,7 +36,7 @@ def test_the_sums_depend_on_what_is_held_and_not_on_how_it_came(history: list[tu
     on_disk = dict[int, int]()
     for key, ballot in history:
         leaf, total = change(trees, key, held.get(key, NONE), ballot)
-        first, behind = trees.places(leaf)
+        first, behind = trees.leaf_bounds(leaf)
         assert first <= hash_of(key) < behind
         assert leaf // LEAVES == trees.partition_of(key)
         held[key] = ballot
@@ -75,11 +75,11 @@ def test_leaves_and_partitions_cut_the_key_space_without_a_gap(partitions: int) 
     trees = HashTrees(partitions, {})
     behind = 0
     for partition in range(partitions):
-        assert trees.places_of(partition)[0] == behind
+        assert trees.partition_bounds(partition)[0] == behind
         for leaf in trees.leaves_of(partition):
-            assert trees.places(leaf)[0] == behind
-            behind = trees.places(leaf)[1]
-        assert trees.places_of(partition)[1] == behind
+            assert trees.leaf_bounds(leaf)[0] == behind
+            behind = trees.leaf_bounds(leaf)[1]
+        assert trees.partition_bounds(partition)[1] == behind
     assert behind == 1 << HASH_BITS
 
 

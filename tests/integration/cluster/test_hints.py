@@ -308,11 +308,11 @@ async def test_a_node_that_may_not_vote_may_keep_an_eventual_write(bar: HealthFl
     await asyncio.sleep(1)
     node = cluster.nodes[0]
     leave(cluster, 1, 2)
-    node.health.bar(bar, "for a test")
+    node.health.set_flag(bar, "for a test")
     node.health.recovering.update(range(cluster.topology.partitions))
     hinted(await cluster.put(0, KEY, b"value", level=Level.EVENTUAL))
     assert held(node) is None
-    node.health.clear(bar)
+    node.health.clear_flag(bar)
     node.health.recovering.clear()
     await asyncio.sleep(REPLAYED_S)
     assert held(node) is not None
@@ -698,7 +698,7 @@ async def test_what_is_kept_aside_counts_at_the_bound_and_is_not_dropped() -> No
     for number in range(2):
         ballot = outsider.ballots.tick()
         kept = asyncio.Event()
-        outsider.replica.states.keep_aside(b"bound/%d" % number, Record(ballot, ballot, True, b"x"), kept.set)
+        outsider.replica.states.store_displaced(b"bound/%d" % number, Record(ballot, ballot, True, b"x"), kept.set)
         await kept.wait()
     refused = await cluster.put(outsider.node_id, key, b"x", level=Level.EVENTUAL)
     assert isinstance(refused, Unavailable)

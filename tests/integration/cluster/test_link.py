@@ -15,22 +15,22 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvstore.cluster.link import connections, frames
-from kvstore.cluster.link.connections import Dialler, Listener
+from kvstore.cluster.link.connections import PeerDialler, PeerListener
 from kvstore.cluster.link.frames import (
     FRAME_BYTES_MAX,
     FRAME_BYTES_SOFT,
-    GREETING_BYTES_MAX,
+    HANDSHAKE_FRAME_BYTES_MAX,
     LENGTH_BYTES,
     FramedConnection,
-    Home,
+    LocalNode,
     OnRequest,
     Outbox,
-    Replies,
-    Requests,
+    ReplyFrame,
+    RequestFrame,
     encode,
 )
-from kvstore.cluster.link.handshake import PROTOCOL_VERSION, Identity, Ready, encode_greeting
-from kvstore.cluster.membership.topology import Member, Topology, form
+from kvstore.cluster.link.handshake import PROTOCOL_VERSION, HandshakeReady, NodeIdentity, encode_handshake
+from kvstore.cluster.membership.topology import Member, Topology, initial_topology
 from kvstore.cluster.model.changes import Merge, Put
 from kvstore.cluster.protocol.heartbeat_messages import Heartbeat
 from kvstore.cluster.protocol.messages import (
@@ -58,12 +58,12 @@ SECRET = b"a secret that both of them know"
 HOST = "127.0.0.1"
 PATIENCE_S = 10.0
 """For what takes milliseconds."""
-TOPOLOGY = form("c", {"a": (HOST, 1), "b": (HOST, 2)}, {}, 2, 4)
+TOPOLOGY = initial_topology("c", {"a": (HOST, 1), "b": (HOST, 2)}, {}, 2, 4)
 READ = Read(b"key", value=True)
 
 
-def _identity(name: str) -> Identity:
-    return Identity(PROTOCOL_VERSION, TOPOLOGY.cluster_id, name, f"incarnation of {name}", "", f"{HOST}:80")
+def _identity(name: str) -> NodeIdentity:
+    return NodeIdentity(PROTOCOL_VERSION, TOPOLOGY.cluster_id, name, f"incarnation of {name}", "", f"{HOST}:80")
 
 
 async def until(condition: Callable[[], bool]) -> None:
@@ -87,20 +87,20 @@ class Ends:
         self.heard: list[object] = []
         """The marks of the frames of replies that came, and between them what the test adds."""
         self.on_request: OnRequest = lambda request, _, respond, token: self.requests.append((request, respond, token))
-        self.listener = Listener(self._home("a", lambda: TOPOLOGY), lambda _, __, decided: decided(None))
+        self.listener = PeerListener(self._home("a", lambda: TOPOLOGY), lambda _, __, decided: decided(None))
         self._servers: list[asyncio.Server] = []
 
-    def _home(self, name: str, topology: Callable[[], Topology]) -> Home:
-        return Home(
+    def _home(self, name: str, topology: Callable[[], Topology]) -> LocalNode:
+        return LocalNode(
             identity=lambda: _identity(name),
             secret=SECRET,
             clock=SystemClock(),
             random=Random(name),
             topology=topology,
-            admit=lambda _, __: None,
+            check_peer=lambda _, __: None,
             on_request=lambda *asked: self.on_request(*asked),  # noqa: PLW0108 - tests put another one there
-            why_refuse=self.refused.get,
-            mark=lambda: self.mark,
+            rejection_reason=self.refused.get,
+            commit_position=lambda: self.mark,
             on_replies=lambda *told: self.heard.append(told),
         )
 
@@ -109,8 +109,8 @@ class Ends:
         assert self.listener._server is not None
         return int(self.listener._server.sockets[0].getsockname()[1])
 
-    def dial(self, port: int, host: str = HOST) -> Dialler:
-        dialler = Dialler(
+    def dial(self, port: int, host: str = HOST) -> PeerDialler:
+        dialler = PeerDialler(
             Member("a", 0, host, port),
             self._home("b", lambda: self.topology),
             on_heard=lambda _: None,
@@ -120,7 +120,7 @@ class Ends:
         self.dialling = self.tasks.spawn(dialler.run(), "dial a")
         return dialler
 
-    async def connect(self) -> Dialler:
+    async def connect(self) -> PeerDialler:
         dialler = self.dial(await self.listen())
         await until(lambda: dialler.is_up)
         return dialler
@@ -151,8 +151,8 @@ async def test_a_listener_that_proves_nothing_is_not_believed(ends: Ends) -> Non
 
     async def say_ready(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.readexactly(LENGTH_BYTES)
-        _write_frame(writer, encode_greeting(Ready()))
-        _write_frame(writer, encode(Replies(1, [(number, Accepted(True)) for number in range(9)])))
+        _write_frame(writer, encode_handshake(HandshakeReady()))
+        _write_frame(writer, encode(ReplyFrame(1, [(number, Accepted(True)) for number in range(9)])))
         heard.append(await reader.read())
         writer.close()
 
@@ -211,11 +211,11 @@ async def test_large_requests_of_one_turn_are_cut_into_frames_a_peer_accepts(mes
     cut: list[list[tuple[int, Request]]] = []
     outbox: Outbox[Request] = Outbox(cut.append)
     for number in range(16):
-        outbox.put(number, message, frames.size_of(message))
+        outbox.put(number, message, frames.estimate_size(message))
     await asyncio.sleep(0)
     assert sum(map(len, cut)) == 16
     for items in cut:
-        assert len(encode(Requests(1, 1, 1, items))) < FRAME_BYTES_MAX
+        assert len(encode(RequestFrame(1, 1, 1, items))) < FRAME_BYTES_MAX
 
 
 @pytest.mark.parametrize(
@@ -228,14 +228,14 @@ async def test_large_replies_of_one_turn_are_cut_into_frames_a_peer_accepts(repl
     cut: list[list[tuple[int, PeerReply]]] = []
     outbox: Outbox[PeerReply] = Outbox(cut.append)
     for number in range(16):
-        outbox.put(number, reply, frames.size_of(reply))
+        outbox.put(number, reply, frames.estimate_size(reply))
     await asyncio.sleep(0)
     assert max(len(items) for items in cut) * (5 << 20) <= FRAME_BYTES_SOFT + (5 << 20)
 
 
 async def test_silent_strangers_keep_no_peer_out(ends: Ends, monkeypatch: pytest.MonkeyPatch) -> None:
     """A limit on all connections let as many sockets that said nothing shut the real peers out."""
-    monkeypatch.setattr(connections, "STRANGERS_MAX", 8)
+    monkeypatch.setattr(connections, "UNAUTHENTICATED_MAX", 8)
     port = await ends.listen()
     is_over = asyncio.Event()
 
@@ -251,19 +251,19 @@ async def test_silent_strangers_keep_no_peer_out(ends: Ends, monkeypatch: pytest
     for _ in range(20):
         await asyncio.sleep(0.005)
         assert dialler.is_up, "a peer was closed to make room"
-    assert len(ends.listener._strangers) <= 8
+    assert len(ends.listener._unauthenticated) <= 8
     assert len(strangers) == 16
     is_over.set()
 
 
 async def test_the_stranger_that_was_here_longest_makes_room(ends: Ends, monkeypatch: pytest.MonkeyPatch) -> None:
     """A peer is the newest when it calls, and done within milliseconds."""
-    monkeypatch.setattr(connections, "STRANGERS_MAX", 2)
+    monkeypatch.setattr(connections, "UNAUTHENTICATED_MAX", 2)
     port = await ends.listen()
     oldest, *others = [await asyncio.open_connection(HOST, port) for _ in range(3)]
     async with asyncio.timeout(PATIENCE_S):
         assert b"this was the oldest" in await oldest[0].read()
-    assert len(ends.listener._strangers) == 2
+    assert len(ends.listener._unauthenticated) == 2
     for reader, writer in others:
         assert not reader.at_eof()
         writer.close()
@@ -371,7 +371,7 @@ async def test_a_request_under_another_topology_is_refused_and_changes_nothing(e
     """Of another epoch, or of the same epoch with anything else different."""
     dialler = await ends.connect()
     answers: list[PeerResult] = []
-    for other in (_other_epoch(), form("c", {"a": (HOST, 1), "b": (HOST, 2)}, {"a": "zone"}, 2, 4)):
+    for other in (_other_epoch(), initial_topology("c", {"a": (HOST, 1), "b": (HOST, 2)}, {"a": "zone"}, 2, 4)):
         ends.topology = other
         dialler.send(READ, lambda _, answer: answers.append(answer))
         await until(lambda: bool(answers))
@@ -387,7 +387,7 @@ async def test_a_peer_that_does_not_answer_the_handshake_is_dialled_again(
     ends: Ends, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The connection that had timed out was left open: one more socket for each attempt, until there were none."""
-    monkeypatch.setattr(connections, "HANDSHAKE_S_MAX", 0.05)
+    monkeypatch.setattr(connections, "HANDSHAKE_TIMEOUT_S", 0.05)
     calls = hang_ups = 0
 
     async def say_nothing(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -410,7 +410,7 @@ async def test_to_ask_who_answers_where_nobody_does_leaves_no_error_behind(ends:
     """Each call of a copy whose original is down had asyncio log a traceback: `exception was never retrieved`."""
     errors: list[object] = []
     asyncio.get_running_loop().set_exception_handler(lambda _, context: errors.append(context))
-    assert "is it running at" in str(await ends.dial(1).who_answers())
+    assert "is it running at" in str(await ends.dial(1).identify_peer())
     await asyncio.sleep(0)  # the loop lets go of it
     gc.collect()
     assert errors == []
@@ -419,7 +419,7 @@ async def test_to_ask_who_answers_where_nobody_does_leaves_no_error_behind(ends:
 async def test_a_node_that_stops_in_the_moment_in_which_it_hears_a_peer_ends(ends: Ends) -> None:
     """Python 3.11 forgets to cancel who waits for something with a timeout, if that comes in the same turn."""
     dialler = ends.dial(1)
-    await until(lambda: bool(dialler._said))
+    await until(lambda: bool(dialler._logged_reason))
     dialler.dial_now()
     async with asyncio.timeout(PATIENCE_S):
         await ends.tasks.cancel_all()
@@ -428,9 +428,9 @@ async def test_a_node_that_stops_in_the_moment_in_which_it_hears_a_peer_ends(end
 async def test_a_host_name_that_cannot_be_one_does_not_end_the_dialling(ends: Ends) -> None:
     """A label of 70 letters raises UnicodeError, no OSError: the task died and the peer was never dialled again."""
     dialler = ends.dial(1, host="a" * 70 + ".example")
-    await until(lambda: bool(dialler._said))
+    await until(lambda: bool(dialler._logged_reason))
     assert not ends.dialling.done()
-    assert "is it running at" in dialler._said
+    assert "is it running at" in dialler._logged_reason
 
 
 class Heard(FramedConnection):
@@ -460,7 +460,7 @@ def test_frames_are_the_same_however_the_stream_is_cut(frames: list[bytes], cuts
     assert connection.frames == frames[:closed_after]
     if len(frames) < closed_after:
         assert not connection.failure
-        connection.data_received((GREETING_BYTES_MAX + 1).to_bytes(4, "big"))
+        connection.data_received((HANDSHAKE_FRAME_BYTES_MAX + 1).to_bytes(4, "big"))
         assert "was announced" in connection.failure
 
 

@@ -35,7 +35,7 @@ SCRUBBED_S = 70.0
 
 
 async def recovered(node: Node) -> None:
-    await until(lambda: not node.health.bars & BARS)
+    await until(lambda: not node.health.flags & BARS)
 
 
 async def wiped(cluster: Cluster, node_id: int) -> Node:
@@ -136,7 +136,7 @@ async def test_an_empty_folder_is_filled_before_it_votes() -> None:
     cluster.network.treat(Fate.SILENT, Inventory)
     node = await wiped(cluster, 2)
     await asyncio.sleep(A_WHILE_S)
-    assert node.health.bars == HealthFlag.RECOVERING
+    assert node.health.flags == HealthFlag.RECOVERING
     assert "remembers this member with another folder" in node.health.reasons[0]
     for node_id in (0, 1, 2):
         for key in (KEYS[1], KEYS[2]):
@@ -164,7 +164,7 @@ async def test_an_older_folder_gets_what_it_missed_and_keeps_what_only_it_has() 
         await cluster.put(0, key, b"second", needed=3)
     await cluster.end(2)
     node = await cluster.begin(2, old)
-    await until(lambda: node.health.bars & HealthFlag.RECOVERING)
+    await until(lambda: node.health.flags & HealthFlag.RECOVERING)
     await recovered(node)
     for key in KEYS:
         assert records(node)[key] == records(cluster.nodes[0])[key]
@@ -184,9 +184,9 @@ async def test_a_weak_record_that_recovery_pushes_out_is_kept_aside_and_comes_ba
     settled = records(cluster.nodes[0])[key].with_ballot(cluster.nodes[0].ballots.tick(ballot), weak=False)
     for node_id in (0, 1):
         assert isinstance(await cluster.ask(node_id, Accept(key, settled, NONE)), Accepted)
-    cluster.nodes[0].state_loss.peers.told(2, cluster.nodes[2].state_loss.boot, old.commit_sequence + 1)
+    cluster.nodes[0].state_loss.peers.note_commit_sequence(2, cluster.nodes[2].state_loss.boot, old.commit_sequence + 1)
     node = await cluster.begin(2, old)
-    await until(lambda: node.health.bars & HealthFlag.RECOVERING)
+    await until(lambda: node.health.flags & HealthFlag.RECOVERING)
     await recovered(node)
     await until(lambda: records(cluster.nodes[0])[key].version == weak.version)
 
@@ -199,7 +199,7 @@ async def test_a_log_that_was_cut_short_is_a_lost_memory_though_nobody_remembers
         del folder.states[key]
     folder.log_truncation_reason = "the log ends in damage"
     node = await cluster.begin(2, folder)
-    assert node.health.bars == HealthFlag.RECOVERING
+    assert node.health.flags == HealthFlag.RECOVERING
     assert "the log ends in damage" in node.health.reasons[0]
     await recovered(node)
     assert all(records(node)[key] == records(cluster.nodes[0])[key] for key in lost)
@@ -217,12 +217,12 @@ async def test_an_interrupted_recovery_begins_anew() -> None:
     folder.log_truncation_reason = None
     await cluster.end(2)
     node = await cluster.begin(2, folder)
-    assert node.health.bars == HealthFlag.RECOVERING
+    assert node.health.flags == HealthFlag.RECOVERING
     cluster.network.heal()
     await recovered(node)
     await cluster.end(2)
     node = await cluster.begin(2, folder)
-    assert node.health.bars == HealthFlag.UNVERIFIED
+    assert node.health.flags == HealthFlag.UNVERIFIED
     await recovered(node)
 
 
@@ -256,7 +256,7 @@ async def test_the_folder_that_was_lost_and_comes_back_has_missed_what_was_voted
     cluster.network.rejoin(1)
     node = await cluster.begin(2, unmounted)
     await asyncio.sleep(A_WHILE_S)
-    assert node.health.bars == HealthFlag.RECOVERING
+    assert node.health.flags == HealthFlag.RECOVERING
     cluster.network.heal()
     await recovered(node)
     found = await cluster.get(2, key)
@@ -274,21 +274,21 @@ async def test_an_old_folder_does_not_send_a_member_that_has_long_recovered_into
     folder = await cluster.end(2)
     copy = deepcopy(folder)
     await cluster.begin(2, folder)
-    await until(lambda: not cluster.nodes[2].health.bars)
+    await until(lambda: not cluster.nodes[2].health.flags)
     await cluster.end(1)
     await cluster.begin(1)
-    await until(lambda: not cluster.nodes[1].health.bars and not cluster.nodes[2].health.bars)
+    await until(lambda: not cluster.nodes[1].health.flags and not cluster.nodes[2].health.flags)
     await cluster.begin(1, await cluster.end(1))
-    await until(lambda: not cluster.nodes[1].health.bars)
+    await until(lambda: not cluster.nodes[1].health.flags)
     assert isinstance(await cluster.put(0, key, b"after", needed=3), Written)
     await cluster.end(2)
     copy.in_use = False
     await cluster.begin(2, copy)
-    await until(lambda: bool(cluster.nodes[2].health.bars & HealthFlag.RECOVERING))
+    await until(lambda: bool(cluster.nodes[2].health.flags & HealthFlag.RECOVERING))
     for _ in range(200):
-        assert not cluster.nodes[1].health.bars
+        assert not cluster.nodes[1].health.flags
         await asyncio.sleep(0.05)
-    assert not cluster.nodes[2].health.bars
+    assert not cluster.nodes[2].health.flags
     assert cluster.values_on_disk(key) == [b"after"] * 3
 
 
@@ -297,7 +297,7 @@ async def test_it_waits_for_those_who_are_away_and_says_for_whom() -> None:
     cluster.network.cut_off(1)
     node = await wiped(cluster, 2)
     await asyncio.sleep(A_WHILE_S)
-    assert node.health.bars == HealthFlag.RECOVERING
+    assert node.health.flags == HealthFlag.RECOVERING
     assert "it waits: for word of n1" in node.health.reasons[0]
     cluster.network.treat(Fate.SILENT, RaisePromise, target=1)
     cluster.network.rejoin(1)
@@ -316,7 +316,7 @@ async def test_two_that_lost_their_memory_do_not_recover_from_each_other() -> No
         await cluster.end(node_id)
     nodes = [await cluster.begin(node_id) for node_id in (1, 2)]
     await asyncio.sleep(30)
-    assert [node.health.bars for node in nodes] == [HealthFlag.RECOVERING] * 2
+    assert [node.health.flags for node in nodes] == [HealthFlag.RECOVERING] * 2
 
 
 @pytest.mark.parametrize(("count", "replicas"), [(2, 2), (4, 4), (5, 3), (5, 5)])
@@ -444,12 +444,12 @@ async def test_what_a_floor_covers_does_not_come_back_with_an_old_folder() -> No
         _, ticket = await node.replica.partitions.purge(partition, floor, 0)
         await node.commits.wait(ticket)
         assert gone not in node.engine.folder.states
-        node.state_loss.peers.told(2, cluster.nodes[2].state_loss.boot, old.commit_sequence + 1)
+        node.state_loss.peers.note_commit_sequence(2, cluster.nodes[2].state_loss.boot, old.commit_sequence + 1)
     node = await cluster.begin(2, old)
-    await until(lambda: node.health.bars & HealthFlag.RECOVERING)
+    await until(lambda: node.health.flags & HealthFlag.RECOVERING)
     await recovered(node)
     assert gone not in records(node)
-    assert node.watermarks.floors[partition] == floor
+    assert node.watermarks.gc_watermarks[partition] == floor
     assert_trees_are_right(node)
     reply = await cluster.ask(2, Prepare(gone, node.ballots.tick()))
     assert isinstance(reply, Promised)
@@ -493,7 +493,7 @@ async def test_a_record_found_damaged_when_it_is_read_becomes_whole_and_nobody_s
     assert "n2" not in read.replicas
     assert isinstance(await cluster.put(2, key, b"without it"), Written)
     cluster.network.heal()
-    await until(lambda: key not in node.replica.states.damaged)
+    await until(lambda: key not in node.replica.states.corrupt)
     held = await cluster.ask(2, Read(key, value=True))
     assert isinstance(held, Held)
     assert held.record is not None
@@ -510,7 +510,7 @@ async def test_a_record_that_rots_unread_is_found_by_the_scrub() -> None:
     node.engine.damage(key, "its checksum is wrong")
     await asyncio.sleep(SCRUBBED_S)
     assert node.engine.folder.damaged == {}
-    assert node.replica.states.damaged == {}
+    assert node.replica.states.corrupt == {}
     assert_equal(cluster)
     assert node.state_loss.scrubbing.rows >= len(KEYS)
 
@@ -534,7 +534,7 @@ async def test_a_record_that_was_removed_is_not_taken_for_an_absence_after_a_res
     assert_equal(cluster)
     folder = await cluster.end(2)
     node = await cluster.begin(2, folder)
-    assert node.replica.states.damaged == {}
+    assert node.replica.states.corrupt == {}
 
 
 async def test_the_promise_that_rotted_with_a_record_is_kept() -> None:
@@ -546,7 +546,7 @@ async def test_the_promise_that_rotted_with_a_record_is_kept() -> None:
     assert isinstance(await cluster.ask(2, Prepare(key, newer)), Promised)
     node.engine.damage(key, "its checksum is wrong")
     await asyncio.sleep(SCRUBBED_S)
-    assert node.replica.states.damaged == {}
+    assert node.replica.states.corrupt == {}
     assert isinstance(await cluster.ask(2, Accept(key, Record(older, older, False, b"x"), NONE)), Refused)
 
 
@@ -564,7 +564,7 @@ async def test_a_row_that_lost_its_key_sends_the_whole_node_into_recovery() -> N
     node.engine.scrub = scrub  # type: ignore[method-assign, assignment]
     await asyncio.sleep(SCRUBBED_S)
     assert node.state_loss.recovery.progress.partitions_done == cluster.topology.partitions
-    assert not node.health.bars
+    assert not node.health.flags
     assert b"rotten" not in states
     assert records(node) == records(cluster.nodes[0])
 
@@ -578,7 +578,7 @@ async def test_a_folder_with_pages_that_cannot_be_read_takes_no_part_any_more() 
 
     node.engine.scrub = scrub  # type: ignore[method-assign, assignment]
     await asyncio.sleep(5 * SCRUBBED_S)
-    assert node.health.bars == HealthFlag.RECOVERING
+    assert node.health.flags == HealthFlag.RECOVERING
     assert "a page can't be read; start this node again" in node.health.reasons[0]
     folder = await cluster.end(2)
     with pytest.raises(DataDirectoryCorrupt, match="a page can't be read"):
@@ -596,7 +596,7 @@ async def test_a_node_that_lost_some_key_knows_it_after_a_restart() -> None:
     await asyncio.sleep(A_WHILE_S)
     folder = await cluster.end(2)
     node = await cluster.begin(2, folder)
-    assert node.health.bars == HealthFlag.RECOVERING
+    assert node.health.flags == HealthFlag.RECOVERING
     cluster.network.heal()
     await recovered(node)
 
@@ -613,7 +613,7 @@ async def test_a_damaged_record_is_settled_above_what_it_may_have_promised() -> 
     node = await cluster.begin(2, folder)
     await recovered(node)
     assert isinstance(await cluster.ask(2, Read(key, value=True)), Unhealthy)
-    await until(lambda: key not in node.replica.states.damaged)
+    await until(lambda: key not in node.replica.states.corrupt)
     older = ballot_of(WALL_START_MS + 3_600_000, 1, 0)
     assert isinstance(await cluster.ask(2, Accept(key, Record(older, older, False, b"x"), NONE)), Refused)
 
@@ -630,7 +630,7 @@ async def test_what_recovers_keeps_the_promises_that_it_gave_for_the_whole_parti
     assert isinstance(granted, PromiseRaised)
     node.ballots.tick()
     settled = records(cluster.nodes[0])[key]
-    await node.commits.wait(await node.replica.relearning.restore({key: settled}, settled.ballot + 1))
+    await node.commits.wait(await node.replica.restorer.restore({key: settled}, settled.ballot + 1))
     older = promised - 1024
     assert isinstance(await cluster.ask(2, Accept(key, Record(older, older, False, b"x"), NONE)), Refused)
 
@@ -646,7 +646,7 @@ async def test_an_answer_to_a_question_from_before_the_bar_says_too_little() -> 
     for node_id in (0, 1):
         recovery.heard(node_id, 1, asked_s)
     await asyncio.sleep(A_WHILE_S)
-    assert cluster.nodes[2].health.bars == HealthFlag.RECOVERING
+    assert cluster.nodes[2].health.flags == HealthFlag.RECOVERING
     cluster.network.heal()
     await recovered(cluster.nodes[2])
 
@@ -655,7 +655,7 @@ async def test_a_listing_leaves_a_node_that_recovers_out() -> None:
     cluster = await filled()
     cluster.network.treat(Fate.SILENT, Inventory)
     node = await wiped(cluster, 2)
-    await until(lambda: node.health.bars == HealthFlag.RECOVERING)
+    await until(lambda: node.health.flags == HealthFlag.RECOVERING)
     assert isinstance(await cluster.ask(2, Scan(b"", None, 10, values=False)), Unhealthy)  # type: ignore[arg-type]
     page = await cluster.page(2, b"key-1")
     assert isinstance(page, Listed)
@@ -671,7 +671,7 @@ async def test_a_row_that_is_written_anew_at_this_moment_is_left_to_that() -> No
     accepting = asyncio.create_task(cluster.ask(2, Prepare(key, cluster.nodes[1].ballots.tick())))
     await asyncio.sleep(A_WHILE_S)
     await node.state_loss.scrubbing.sweep()
-    assert node.replica.states.damaged == {}
+    assert node.replica.states.corrupt == {}
     node.disk.set()
     assert isinstance(await accepting, Promised)
     await node.state_loss.scrubbing.sweep()

@@ -11,7 +11,7 @@ import pytest
 
 from kvstore.cluster.protocol.messages import Accept, Accepted, Held, PeerReply, Prepare, Promised, Read, Unhealthy
 from kvstore.cluster.replica.hash_trees import digest
-from kvstore.cluster.replica.record_cache import ENTRY_OVERHEAD_BYTES, STRAYS_MAX, RecordCache
+from kvstore.cluster.replica.record_cache import ENTRY_OVERHEAD_BYTES, STALE_KEYS_MAX, RecordCache
 from kvstore.cluster.runtime.ballot_clock import AHEAD_MS_MAX, BALLOT_MS_SHIFT
 from kvstore.storage.ballot import BALLOT_MAX, NONE
 from kvstore.storage.engine import CorruptState
@@ -100,7 +100,7 @@ async def test_what_is_restored_replaces_what_left_memory_meanwhile(monkeypatch:
         return await load(keys)
 
     monkeypatch.setattr(node.engine, "load", load_while_others_read)
-    await node.commits.wait(await node.replica.relearning.restore({KEY: settled, b"missing": None}, settled.ballot))
+    await node.commits.wait(await node.replica.restorer.restore({KEY: settled, b"missing": None}, settled.ballot))
     assert node.engine.folder.displaced_writes == {(KEY, weak.version): weak}
     leaf = node.trees.leaf_of(KEY)
     assert node.trees.sum_of(leaf) == node.engine.folder.leaves[leaf] == digest(KEY, settled.ballot)
@@ -115,18 +115,18 @@ async def test_a_row_that_was_only_lost_is_not_thrown_away_with_what_is_restored
     newer = _record(cluster, 1, b"newer")
     settled = newer if is_held_by_others else None
     await cluster.ask(0, Accept(KEY, weak, NONE))
-    node.replica.states.exclude(KEY, "its index entry has rotted")
-    await node.commits.wait(await node.replica.relearning.restore({KEY: settled}, newer.ballot))
+    node.replica.states.mark_corrupt(KEY, "its index entry has rotted")
+    await node.commits.wait(await node.replica.restorer.restore({KEY: settled}, newer.ballot))
     assert node.engine.folder.states[KEY] == ReplicaState(newer.ballot, newer if is_held_by_others else weak)
     assert node.engine.folder.displaced_writes == ({(KEY, weak.version): weak} if is_held_by_others else {})
-    assert KEY not in node.replica.states.damaged
+    assert KEY not in node.replica.states.corrupt
 
 
 async def test_what_was_read_before_a_key_was_restored_does_not_come_back(monkeypatch: pytest.MonkeyPatch) -> None:
     """A long load was under way when the node began to recover; it put back what was there before, over the promise."""
     cluster = await form_cluster()
     node = cluster.nodes[0]
-    node.replica.states.cache.ever_held.is_complete = False  # so that it is looked for on disk
+    node.replica.states.cache.key_filter.is_complete = False  # so that it is looked for on disk
     settled = _record(cluster, 1, b"settled")
     load = node.engine.load
     may_go_on = asyncio.Event()
@@ -141,7 +141,7 @@ async def test_what_was_read_before_a_key_was_restored_does_not_come_back(monkey
         patch.setattr(node.engine, "load", load_for_long)
         node.replica.handle(Read(KEY, value=True), lambda _, reply: replies.append(reply), 0)
         await asyncio.sleep(1)
-    await node.commits.wait(await node.replica.relearning.restore({KEY: settled}, settled.ballot))
+    await node.commits.wait(await node.replica.restorer.restore({KEY: settled}, settled.ballot))
     may_go_on.set()
     await asyncio.sleep(1)
     assert replies == [Held(settled, False)]
@@ -262,7 +262,7 @@ def test_keys_that_come_and_go_leave_nothing_behind() -> None:
     for number in range(20_000):
         _cached(cache, b"%d" % number, 0)
         cache.remove(b"%d" % number)
-    assert len(cache._round) < 2 * STRAYS_MAX
+    assert len(cache._clock_queue) < 2 * STALE_KEYS_MAX
     assert [key for key, _ in cache.entries()] == [b"stays"]
     assert cache.size_bytes == ENTRY_OVERHEAD_BYTES + 5
 

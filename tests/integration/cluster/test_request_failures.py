@@ -151,7 +151,7 @@ async def test_silence_is_told_at_the_deadline_for_what_it_is(way: Way) -> None:
 @for_each(*WRITES, READS)
 async def test_nobody_counts_on_an_unfit_replica_though_that_has_not_been_heard_yet(way: Way) -> None:
     cluster, keys = await way.ready()
-    cluster.nodes[1].health.bar(HealthFlag.UNVERIFIED if way.is_read else HealthFlag.READ_ONLY, "for the test")
+    cluster.nodes[1].health.set_flag(HealthFlag.UNVERIFIED if way.is_read else HealthFlag.READ_ONLY, "for the test")
     outcomes = await way.ask(cluster, keys)
     assert {cast(Written | Found, outcome).replicas for outcome in outcomes} == {("n0", "n2")}
 

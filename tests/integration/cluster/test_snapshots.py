@@ -31,9 +31,9 @@ async def test_members_that_are_not_told_to_resume_do_so_by_themselves() -> None
 async def test_a_snapshot_that_nobody_reads_is_dropped() -> None:
     cluster = await form_cluster()
     await cluster.nodes[0].snapshots.take()
-    assert all(node.replica.states.keepers for node in cluster.nodes)
+    assert all(node.replica.states.preimage_hooks for node in cluster.nodes)
     await asyncio.sleep(UNREAD_S_MAX + 2 * PAUSE_S_MAX)
-    assert not any(node.replica.states.keepers for node in cluster.nodes)
+    assert not any(node.replica.states.preimage_hooks for node in cluster.nodes)
 
 
 @pytest.mark.usefixtures("calm_nodes")

@@ -8,7 +8,7 @@ from copy import deepcopy
 import pytest
 
 from kvstore.cluster.membership.health import HealthFlag
-from kvstore.cluster.membership.peer_history import GROWTH_WRITTEN, PEERS, PeerMemory
+from kvstore.cluster.membership.peer_history import PEERS, PERSIST_AFTER_COMMITS, PeerHistory
 from kvstore.cluster.model.changes import SETTLE
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import Found, Written
@@ -138,103 +138,103 @@ def test_after_a_recovery_only_another_process_counts() -> None:
 
 def test_a_run_is_told_what_was_remembered_before_it() -> None:
     """What it said itself meanwhile must neither count against it nor hide what it forgot."""
-    memory = PeerMemory(None)
-    assert memory.tell(1, boot=7) is None
-    memory.met(1, "folder", 7, 1000)
-    assert memory.tell(1, boot=7) is None
-    assert memory.tell(1, boot=8) == Remembered("folder", 1000)
-    memory.met(1, "folder", 8, 50)
-    memory.told(1, 8, 2000)
-    assert memory.tell(1, boot=8) == Remembered("folder", 1000)
-    assert PeerMemory(memory.pack()).tell(1, boot=8) == Remembered("folder", 1000)
-    assert memory.tell(1, boot=9) == Remembered("folder", 2000)
+    memory = PeerHistory(None)
+    assert memory.history_for(1, boot=7) is None
+    memory.note_full_member(1, "folder", 7, 1000)
+    assert memory.history_for(1, boot=7) is None
+    assert memory.history_for(1, boot=8) == Remembered("folder", 1000)
+    memory.note_full_member(1, "folder", 8, 50)
+    memory.note_commit_sequence(1, 8, 2000)
+    assert memory.history_for(1, boot=8) == Remembered("folder", 1000)
+    assert PeerHistory(memory.pack()).history_for(1, boot=8) == Remembered("folder", 1000)
+    assert memory.history_for(1, boot=9) == Remembered("folder", 2000)
 
 
 def test_the_run_that_another_one_replaced_is_told_so_and_is_not_taken_for_the_newest_again() -> None:
-    memory = PeerMemory(None)
-    memory.met(1, "folder", 7, 10)
-    memory.met(1, "folder", 8, 20)
-    assert memory.tell(1, boot=7) == Remembered("folder", 20, is_superseded=True)
-    memory.met(1, "folder", 7, 30)
-    assert memory.tell(1, boot=8) == Remembered("folder", 10)
-    assert memory.tell(1, boot=9) == Remembered("folder", 20)
+    memory = PeerHistory(None)
+    memory.note_full_member(1, "folder", 7, 10)
+    memory.note_full_member(1, "folder", 8, 20)
+    assert memory.history_for(1, boot=7) == Remembered("folder", 20, is_superseded=True)
+    memory.note_full_member(1, "folder", 7, 30)
+    assert memory.history_for(1, boot=8) == Remembered("folder", 10)
+    assert memory.history_for(1, boot=9) == Remembered("folder", 20)
 
 
 def test_while_a_run_recovers_any_other_is_told_so_until_one_has_finished() -> None:
     """It votes for the partitions that it has done, and no folder that was remembered before knows of that."""
-    memory = PeerMemory(None)
-    memory.met(1, "folder", 7, 10)
-    memory.recovers(1, 8)
-    memory.told(1, 8, 5000)
-    assert memory.tell(1, boot=8) == Remembered("folder", 10)
-    assert memory.is_worth_writing(lambda _: False)
-    assert PeerMemory(memory.pack()).tell(1, boot=9) == Remembered("folder", 10, was_recovering=True)
-    memory.met(1, "folder", 7, 10)  # late
-    memory.recovers(1, 9)
-    memory.recovers(1, 8)  # late
-    assert memory.tell(1, boot=10) == Remembered("folder", 10, was_recovering=True)
-    memory.met(1, "new", 11, 20)
-    memory.recovers(1, 9)  # late
-    assert memory.tell(1, boot=12) == Remembered("new", 20)
-    memory.recovers(1, 11)
-    assert memory.tell(1, boot=12) == Remembered("new", 20, was_recovering=True)
+    memory = PeerHistory(None)
+    memory.note_full_member(1, "folder", 7, 10)
+    memory.note_recovering(1, 8)
+    memory.note_commit_sequence(1, 8, 5000)
+    assert memory.history_for(1, boot=8) == Remembered("folder", 10)
+    assert memory.should_persist(lambda _: False)
+    assert PeerHistory(memory.pack()).history_for(1, boot=9) == Remembered("folder", 10, was_recovering=True)
+    memory.note_full_member(1, "folder", 7, 10)  # late
+    memory.note_recovering(1, 9)
+    memory.note_recovering(1, 8)  # late
+    assert memory.history_for(1, boot=10) == Remembered("folder", 10, was_recovering=True)
+    memory.note_full_member(1, "new", 11, 20)
+    memory.note_recovering(1, 9)  # late
+    assert memory.history_for(1, boot=12) == Remembered("new", 20)
+    memory.note_recovering(1, 11)
+    assert memory.history_for(1, boot=12) == Remembered("new", 20, was_recovering=True)
 
 
 def test_a_run_that_recovers_is_remembered_where_nothing_was() -> None:
-    memory = PeerMemory(None)
-    memory.recovers(1, 8)
-    assert memory.tell(1, boot=8) is None
-    told = memory.tell(1, boot=9)
+    memory = PeerHistory(None)
+    memory.note_recovering(1, 8)
+    assert memory.history_for(1, boot=8) is None
+    told = memory.history_for(1, boot=9)
     assert told is not None
     assert told.was_recovering
 
 
 def test_one_of_whom_nothing_is_remembered_is_noted_when_it_asks() -> None:
     """Its sequence counts once it is full: what it commits while it asks must not be held against it."""
-    memory = PeerMemory(None)
-    memory.asked(1, "folder", 7)
-    assert memory.has_news(1)
-    memory.told(1, 7, 30)
-    assert memory.tell(1, boot=7) is None
-    assert PeerMemory(memory.pack()).tell(1, boot=8) == Remembered("folder", 0)
-    assert not memory.has_news(1)
-    memory.asked(1, "another", 8)
-    assert memory.tell(1, boot=9) == Remembered("folder", 0), "who asks does not hide what it is measured by"
-    memory.met(1, "folder", 7, 20)
-    assert memory.tell(1, boot=7) is None
-    assert memory.tell(1, boot=8) == Remembered("folder", 30)
-    assert memory.is_worth_writing(lambda _: False)
+    memory = PeerHistory(None)
+    memory.note_query(1, "folder", 7)
+    assert memory.must_persist(1)
+    memory.note_commit_sequence(1, 7, 30)
+    assert memory.history_for(1, boot=7) is None
+    assert PeerHistory(memory.pack()).history_for(1, boot=8) == Remembered("folder", 0)
+    assert not memory.must_persist(1)
+    memory.note_query(1, "another", 8)
+    assert memory.history_for(1, boot=9) == Remembered("folder", 0), "who asks does not hide what it is measured by"
+    memory.note_full_member(1, "folder", 7, 20)
+    assert memory.history_for(1, boot=7) is None
+    assert memory.history_for(1, boot=8) == Remembered("folder", 30)
+    assert memory.should_persist(lambda _: False)
 
 
 def test_another_folder_and_a_recovery_are_news_and_growth_is_none() -> None:
-    memory = PeerMemory(None)
-    assert not memory.has_news(1)
-    memory.met(1, "folder", 7, 10)
-    assert memory.has_news(1)
+    memory = PeerHistory(None)
+    assert not memory.must_persist(1)
+    memory.note_full_member(1, "folder", 7, 10)
+    assert memory.must_persist(1)
     memory.pack()
-    memory.met(1, "folder", 8, 1000)
-    assert not memory.has_news(1)
-    memory.recovers(1, 9)
-    assert memory.has_news(1)
+    memory.note_full_member(1, "folder", 8, 1000)
+    assert not memory.must_persist(1)
+    memory.note_recovering(1, 9)
+    assert memory.must_persist(1)
     memory.pack()
-    memory.met(1, "another", 10, 1)
-    assert memory.has_news(1)
+    memory.note_full_member(1, "another", 10, 1)
+    assert memory.must_persist(1)
 
 
 def test_what_a_frame_says_counts_for_its_run_only() -> None:
-    memory = PeerMemory(None)
-    memory.met(1, "folder", 7, 10)
-    memory.told(1, 7, 30)
-    memory.told(1, 7, 20)
-    assert memory.tell(1, boot=9) == Remembered("folder", 30)
-    memory.told(1, 8, 500)
-    assert memory.tell(1, boot=9) == Remembered("folder", 30)
-    memory.met(1, "folder", 8, 40)
-    assert memory.tell(1, boot=9) == Remembered("folder", 500)
+    memory = PeerHistory(None)
+    memory.note_full_member(1, "folder", 7, 10)
+    memory.note_commit_sequence(1, 7, 30)
+    memory.note_commit_sequence(1, 7, 20)
+    assert memory.history_for(1, boot=9) == Remembered("folder", 30)
+    memory.note_commit_sequence(1, 8, 500)
+    assert memory.history_for(1, boot=9) == Remembered("folder", 30)
+    memory.note_full_member(1, "folder", 8, 40)
+    assert memory.history_for(1, boot=9) == Remembered("folder", 500)
 
 
 def test_growth_is_written_now_and_then() -> None:
-    memory = PeerMemory(None)
+    memory = PeerHistory(None)
 
     def present(_):
         return False
@@ -242,23 +242,23 @@ def test_growth_is_written_now_and_then() -> None:
     def away(_):
         return True
 
-    assert not memory.is_worth_writing(away)
-    memory.met(1, "folder", 7, 10)
-    assert memory.is_worth_writing(present)
+    assert not memory.should_persist(away)
+    memory.note_full_member(1, "folder", 7, 10)
+    assert memory.should_persist(present)
     memory.pack()
-    assert not memory.is_worth_writing(away)
-    memory.told(1, 7, 10 + GROWTH_WRITTEN - 1)
-    assert not memory.is_worth_writing(present)
-    assert memory.is_worth_writing(away)
-    memory.told(1, 7, 10 + GROWTH_WRITTEN)
-    assert memory.is_worth_writing(present)
+    assert not memory.should_persist(away)
+    memory.note_commit_sequence(1, 7, 10 + PERSIST_AFTER_COMMITS - 1)
+    assert not memory.should_persist(present)
+    assert memory.should_persist(away)
+    memory.note_commit_sequence(1, 7, 10 + PERSIST_AFTER_COMMITS)
+    assert memory.should_persist(present)
 
 
 # -- nodes -------------------------------------------------------------------------------------------------------
 
 
 async def settled(node: Node) -> None:
-    await until(lambda: not node.health.bars & BARS)
+    await until(lambda: not node.health.flags & BARS)
 
 
 async def restart_alone(cluster: Cluster, node_id: int) -> Node:
@@ -272,7 +272,7 @@ async def test_a_new_cluster_is_ready_at_once() -> None:
     began_s = asyncio.get_running_loop().time()
     cluster = await form_cluster()
     assert asyncio.get_running_loop().time() - began_s < 0.1
-    assert not any(node.health.bars for node in cluster.nodes)
+    assert not any(node.health.flags for node in cluster.nodes)
 
 
 async def test_a_node_that_nobody_has_answered_refuses_everything() -> None:
@@ -281,7 +281,7 @@ async def test_a_node_that_nobody_has_answered_refuses_everything() -> None:
     await cluster.put(0, key, b"value")
     node = await restart_alone(cluster, 2)
     await asyncio.sleep(LONG_S)
-    assert node.health.bars == HealthFlag.UNVERIFIED
+    assert node.health.flags == HealthFlag.UNVERIFIED
     assert "Not heard yet: n0, n1" in node.health.reasons[0]
     ballot = node.ballots.tick()
     for request in (
@@ -321,7 +321,7 @@ async def test_an_ordinary_restart_is_whole_however_much_it_said_of_itself() -> 
         for number in range(30):
             await cluster.put(0, b"key-%d" % number, b"again", needed=3)
         await asyncio.sleep(LONG_S)
-        assert not node.health.bars
+        assert not node.health.flags
         assert "recovery" not in node.engine.folder.metadata
 
 
@@ -343,7 +343,7 @@ async def test_what_an_unverified_run_commits_does_not_hide_that_the_folder_is_o
     node = await cluster.begin(2, old)
     assert node.state_loss.verification.standing is Standing.UNVERIFIED
     cluster.network.heal()
-    await until(lambda: node.health.bars & HealthFlag.RECOVERING)
+    await until(lambda: node.health.flags & HealthFlag.RECOVERING)
 
 
 async def test_a_contradiction_that_comes_after_the_majority_bars_the_node_at_once() -> None:
@@ -352,14 +352,14 @@ async def test_a_contradiction_that_comes_after_the_majority_bars_the_node_at_on
     old.in_use = False
     await cluster.end(4)
     for node_id in (0, 1):  # these two have forgotten it
-        cluster.nodes[node_id].state_loss.peers = PeerMemory(None)
-    cluster.nodes[2].state_loss.peers.told(4, cluster.nodes[4].state_loss.boot, 10_000)
+        cluster.nodes[node_id].state_loss.peers = PeerHistory(None)
+    cluster.nodes[2].state_loss.peers.note_commit_sequence(4, cluster.nodes[4].state_loss.boot, 10_000)
     cluster.network.cut_off(2)
     cluster.network.cut_off(3)
     node = await cluster.begin(4, old)
     await settled(node)
     cluster.network.rejoin(2)
-    await until(lambda: node.health.bars & HealthFlag.RECOVERING)
+    await until(lambda: node.health.flags & HealthFlag.RECOVERING)
     assert "n2 remembers 10000 transactions" in " ".join(node.health.reasons)
     cluster.network.rejoin(3)
     await settled(node)
@@ -374,8 +374,8 @@ async def test_who_lost_its_memory_does_not_overwrite_what_is_remembered_of_it()
     cluster.network.cut_off(1)  # a recovery needs both
     node = await cluster.begin(2)
     await asyncio.sleep(LONG_S)
-    assert node.health.bars == HealthFlag.RECOVERING
-    told = cluster.nodes[0].state_loss.peers.tell(2, boot + 1)
+    assert node.health.flags == HealthFlag.RECOVERING
+    told = cluster.nodes[0].state_loss.peers.history_for(2, boot + 1)
     assert told is not None
     assert told.commit_sequence >= sequence
     assert told.incarnation != node.engine.incarnation
@@ -390,20 +390,20 @@ async def test_two_processes_on_copies_of_one_folder_are_noticed() -> None:
     await cluster.add(2, folder=copy)
     await cluster.nodes[2].load()
     await cluster.nodes[2].start()
-    await until(lambda: first.health.bars & HealthFlag.RECOVERING)
+    await until(lambda: first.health.flags & HealthFlag.RECOVERING)
     assert "another process works as this member" in " ".join(first.health.reasons)
 
 
 async def test_what_is_remembered_is_on_disk_and_idle_nodes_come_to_rest() -> None:
     cluster = await form_cluster()
-    for number in range(3 * GROWTH_WRITTEN):
+    for number in range(3 * PERSIST_AFTER_COMMITS):
         await cluster.put(0, b"key-%d" % number, b"value", needed=3)
     await asyncio.sleep(3 * LOOK_S)
     for node in cluster.nodes:
-        written = PeerMemory(node.engine.folder.metadata[PEERS])
+        written = PeerHistory(node.engine.folder.metadata[PEERS])
         for other in cluster.nodes:
             if other is not node:
-                assert commits_heard(written, other.node_id) > other.engine.commit_sequence - 2 * GROWTH_WRITTEN
+                assert commits_heard(written, other.node_id) > other.engine.commit_sequence - 2 * PERSIST_AFTER_COMMITS
     before = [node.engine.folder.metadata[PEERS] for node in cluster.nodes]
     await asyncio.sleep(600)
     assert [node.engine.folder.metadata[PEERS] for node in cluster.nodes] == before
@@ -416,7 +416,7 @@ async def test_one_that_goes_away_is_written_down() -> None:
     highest = cluster.nodes[2].engine.commit_sequence
     await cluster.end(2)
     await asyncio.sleep(2 * LOOK_S)
-    assert commits_heard(PeerMemory(cluster.nodes[0].engine.folder.metadata[PEERS]), 2) >= highest
+    assert commits_heard(PeerHistory(cluster.nodes[0].engine.folder.metadata[PEERS]), 2) >= highest
 
 
 async def test_every_acknowledgement_is_covered_by_what_is_remembered() -> None:
@@ -456,7 +456,7 @@ async def test_a_folder_that_is_lost_at_once_is_noticed_by_one_that_was_killed_a
     await killed(cluster, 2)
     await cluster.begin(1, await killed(cluster, 1))
     node = await cluster.begin(2)
-    await until(lambda: node.health.bars & HealthFlag.RECOVERING)
+    await until(lambda: node.health.flags & HealthFlag.RECOVERING)
     assert "n1 remembers this member with another folder" in node.health.reasons[0]
     cluster.network.rejoin(0)
     await settled(node)
@@ -475,7 +475,7 @@ async def test_the_question_is_answered_once_it_is_on_disk_who_asked() -> None:
         await node.load()
         await node.start()
     await asyncio.sleep(LONG_S)
-    assert cluster.nodes[1].health.bars == HealthFlag.UNVERIFIED
+    assert cluster.nodes[1].health.flags == HealthFlag.UNVERIFIED
     assert "Not heard yet: n0" in cluster.nodes[1].health.reasons[0]
     cluster.nodes[0].disk.set()
     for node in cluster.nodes:
@@ -489,7 +489,7 @@ async def test_whoever_forgot_its_peers_is_whole_only_once_it_knows_them_again()
     cluster.network.treat(Fate.SILENT, Heartbeat, source=1, target=2)
     node = await cluster.begin(2)
     await asyncio.sleep(LONG_S)
-    assert node.health.bars == HealthFlag.RECOVERING
+    assert node.health.flags == HealthFlag.RECOVERING
     assert "for word of n1" in node.health.reasons[0]
     cluster.network.heal()
     await settled(node)
@@ -497,7 +497,7 @@ async def test_whoever_forgot_its_peers_is_whole_only_once_it_knows_them_again()
     await killed(cluster, 1)
     await cluster.begin(2, await killed(cluster, 2))
     lost = await cluster.begin(1)
-    await until(lambda: lost.health.bars & HealthFlag.RECOVERING)
+    await until(lambda: lost.health.flags & HealthFlag.RECOVERING)
 
 
 async def test_the_answer_to_a_beat_from_before_a_recovery_says_nothing_of_the_run_after_it() -> None:
@@ -506,9 +506,9 @@ async def test_the_answer_to_a_beat_from_before_a_recovery_says_nothing_of_the_r
     await cluster.end(2)
     node = await cluster.begin(2)
     before = node.state_loss.boot
-    await until(lambda: node.state_loss.boot != before and not node.health.bars)
+    await until(lambda: node.state_loss.boot != before and not node.health.flags)
     superseded = Alive(node.clock.wall_ms(), 1, 0, Remembered("other", 1, is_superseded=True))
     node.state_loss.answered(0, superseded, node.clock.monotonic_s(), before)
-    assert not node.health.bars
+    assert not node.health.flags
     node.state_loss.answered(0, superseded, node.clock.monotonic_s(), node.state_loss.boot)
-    assert node.health.bars & HealthFlag.RECOVERING
+    assert node.health.flags & HealthFlag.RECOVERING

@@ -16,7 +16,7 @@ from kvstore.cluster.protocol.messages import Accept, Accepted, Forward, Forward
 from kvstore.cluster.protocol.repair_messages import Confirm, Gate, Gated, Purge, Purged
 from kvstore.cluster.repair.tombstone_gc.collector import PASS_S, PURGE_AFTER_S
 from kvstore.cluster.repair.tombstone_gc.safe_watermark import DEADLINE_S, shortest_purge_after_s
-from kvstore.cluster.replica.barriers import GATE_S
+from kvstore.cluster.replica.barriers import BARRIER_TIMEOUT_S
 from kvstore.cluster.replica.partition_operations import PURGE_KEYS
 from kvstore.server.http.parsing.parameters import TIMEOUT_S_MAX
 from kvstore.storage.ballot import NONE, ballot_of, unix_ms_of
@@ -53,7 +53,7 @@ def partition_of(cluster: Cluster, key: bytes) -> int:
 
 
 def floors(cluster: Cluster, key: bytes) -> list[int]:
-    return [node.watermarks.floors.get(partition_of(cluster, key), NONE) for node in cluster.nodes]
+    return [node.watermarks.gc_watermarks.get(partition_of(cluster, key), NONE) for node in cluster.nodes]
 
 
 def roots(cluster: Cluster, key: bytes) -> set[int]:
@@ -207,7 +207,7 @@ async def test_a_record_kept_aside_that_is_older_is_forgotten_and_not_merged() -
     old, _ = await purged_key(cluster)
     weak = Record(old.ballot, old.version, True, b"old")
     for node in cluster.nodes:
-        node.replica.states.keep_aside(b"key", weak, lambda: None)
+        node.replica.states.store_displaced(b"key", weak, lambda: None)
     await asyncio.sleep(3)
     assert [len(node.displaced_writes) for node in cluster.nodes] == [0] * 3
     assert await is_absent(cluster, b"key")
@@ -316,7 +316,7 @@ async def test_a_weak_write_that_lies_aside_holds_it_back_until_it_is_merged() -
     ballot = cluster.nodes[1].ballots.tick()
     cluster.network.treat(Fate.SILENT, Forward)
     cluster.network.treat(Fate.SILENT, Prepare)
-    cluster.nodes[1].replica.states.keep_aside(b"key", Record(ballot, ballot, True, b"acknowledged"), lambda: None)
+    cluster.nodes[1].replica.states.store_displaced(b"key", Record(ballot, ballot, True, b"acknowledged"), lambda: None)
     await asyncio.sleep(LONG_AFTER_S)
     assert held(cluster, b"key") == [True] * 3
     assert "merged back" in why(cluster, b"key")
@@ -405,7 +405,7 @@ async def test_what_is_kept_aside_after_a_gate_breaks_it() -> None:
     partition = partition_of(cluster, b"key")
     floor = old_floor(cluster)
     await cluster.ask(1, Gate(partition, floor))
-    cluster.nodes[1].replica.states.keep_aside(b"key", Record(early, early, True, b"weak"), lambda: None)
+    cluster.nodes[1].replica.states.store_displaced(b"key", Record(early, early, True, b"weak"), lambda: None)
     await until(lambda: len(cluster.nodes[1].displaced_writes) == 0)  # superseded by the deletion, and gone again
     answer = await cluster.ask(1, Confirm(partition, floor))
     assert isinstance(answer, Gated)
@@ -463,7 +463,7 @@ async def test_a_member_that_restarts_has_lost_its_gate_and_its_right_to_purge()
     floor = await sealed(cluster, b"key")
     folder = await cluster.end(1)
     node = await cluster.begin(1, folder)
-    await until(lambda: not node.health.bars)
+    await until(lambda: not node.health.flags)
     assert isinstance(await cluster.ask(1, Purge(partition, floor)), Unhealthy)
     answer = await cluster.ask(1, Confirm(partition, floor))
     assert isinstance(answer, Gated)
@@ -493,7 +493,7 @@ async def test_a_replica_that_restarts_before_it_could_purge_does_so_with_the_ne
         assert isinstance(await cluster.ask(node_id, Purge(partition, floor)), Purged)
     folder = await cluster.end(2)
     node = await cluster.begin(2, folder)
-    await until(lambda: not node.health.bars)
+    await until(lambda: not node.health.flags)
     await asyncio.sleep(20)
     assert floors(cluster, b"key") == [floor] * 3
     assert held(cluster, b"key") == [False, False, True]  # it does not know any more what was compared
@@ -574,7 +574,7 @@ async def test_a_gate_that_nobody_comes_back_to_is_taken_down() -> None:
     await asyncio.sleep(PURGE_AFTER_S)
     floor = old_floor(cluster)
     await cluster.ask(1, Gate(0, floor))
-    await asyncio.sleep(GATE_S + 1)
+    await asyncio.sleep(BARRIER_TIMEOUT_S + 1)
     await cluster.ask(1, Gate(1, floor))
     answers = [await cluster.ask(1, Confirm(partition, floor)) for partition in (0, 1)]
     assert [isinstance(answer, Gated) and answer.is_clear for answer in answers] == [False, True]
@@ -586,14 +586,14 @@ async def test_what_a_recovery_puts_in_ends_the_right_to_purge() -> None:
     await deleted_key(cluster)
     floor = await sealed(cluster, b"key")
     node = cluster.nodes[1]
-    await node.replica.relearning.restore({b"key": None}, node.ballots.tick())
+    await node.replica.restorer.restore({b"key": None}, node.ballots.tick())
     assert isinstance(await cluster.ask(1, Purge(partition_of(cluster, b"key"), floor)), Unhealthy)
 
 
 async def test_a_damaged_record_holds_a_floor_back() -> None:
     cluster = await form_cluster()
     await deleted_key(cluster)
-    cluster.nodes[1].replica.states.exclude(b"key", "it has rotted")
+    cluster.nodes[1].replica.states.mark_corrupt(b"key", "it has rotted")
     answer = await cluster.ask(1, Gate(partition_of(cluster, b"key"), old_floor(cluster)))
     assert isinstance(answer, Gated)
     assert not answer.is_clear
@@ -610,7 +610,7 @@ async def test_an_old_copy_of_a_folder_brings_nothing_back() -> None:
     assert held(cluster, b"key") == [False] * 3
     await cluster.end(1)
     node = await cluster.begin(1, copy)
-    await until(lambda: not node.health.bars, 120)
+    await until(lambda: not node.health.flags, 120)
     assert held(cluster, b"key") == [False] * 3
     assert len(set(floors(cluster, b"key"))) == 1
     assert await is_absent(cluster, b"key")
@@ -640,7 +640,7 @@ async def test_a_purge_that_one_replica_never_hears_of_reaches_it_by_its_roots()
     await asyncio.sleep(LONG_AFTER_S)
     assert held(cluster, key) == [False] * 3
     assert len(roots(cluster, key)) == 1
-    assert not any(node.replica.gates.are_any for node in cluster.nodes)
+    assert not any(node.replica.barriers.is_active for node in cluster.nodes)
 
 
 async def test_deleting_over_and_over_leaves_nothing() -> None:

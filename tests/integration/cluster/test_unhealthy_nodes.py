@@ -17,7 +17,7 @@ from kvstore.cluster.model.changes import SETTLE, Put
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.locks.outcomes import LockGranted, LockReleased
 from kvstore.cluster.model.requests import Condition, ConditionKind, Found, NoDiskSpace, Unavailable, Unknown, Written
-from kvstore.cluster.monitors.disk import ENOUGH, INTERVAL_S, RESERVE_BYTES
+from kvstore.cluster.monitors.disk import INTERVAL_S, RESERVE_BYTES, RESUME_FACTOR
 from kvstore.cluster.node import ClusterNode
 from kvstore.cluster.protocol.heartbeat_messages import Heartbeat
 from kvstore.cluster.protocol.messages import Accept, Accepted, Forward, Forwarded, Held, Prepare, Read, Unhealthy
@@ -141,7 +141,7 @@ async def test_a_node_that_hears_nobody_is_not_barred() -> None:
     cluster.network.treat(Fate.UNSENT, target=1)
     cluster.network.treat(Fate.UNSENT, target=2)
     await soon()
-    assert all(not node.health.bars & HealthFlag.BAD_CLOCK for node in cluster.nodes)
+    assert all(not node.health.flags & HealthFlag.BAD_CLOCK for node in cluster.nodes)
 
 
 async def test_peers_refuse_a_node_that_does_not_know_that_its_clock_is_off() -> None:
@@ -150,10 +150,10 @@ async def test_peers_refuse_a_node_that_does_not_know_that_its_clock_is_off() ->
     bad = cluster.nodes[0]
     key = cluster.key_led_by(1)
     await soon()
-    bad.clock_monitor.look = bad.clock_monitor._judge = lambda: None  # type: ignore[method-assign]
+    bad.clock_monitor.check = bad.clock_monitor._assess = lambda: None  # type: ignore[method-assign]
     bad.clock.wall_step_ms = HOUR_MS
     await soon()
-    assert not bad.health.bars
+    assert not bad.health.flags
     assert "n0 is off: 3600.0 s ahead of this node's" in (cluster.nodes[1].rejection_reason(0) or "")
     assert cluster.nodes[1].rejection_reason(2) is None
     for _ in range(20):
@@ -316,7 +316,7 @@ async def test_what_was_acknowledged_with_a_wrong_clock_before_anybody_could_tel
     assert isinstance(acknowledged, Written)
     cluster.network.heal()
     await soon()
-    assert cluster.nodes[0].health.bars == HealthFlag.BAD_CLOCK
+    assert cluster.nodes[0].health.flags == HealthFlag.BAD_CLOCK
     read = await cluster.get(2, KEY, level=level, needed=2)
     assert isinstance(read, Found)
     cluster.nodes[0].clock.wall_step_ms = 0
@@ -391,7 +391,7 @@ async def test_a_write_is_done_while_two_nodes_take_each_other_for_its_primary(k
     await asyncio.sleep(HEARTBEAT_INTERVAL_S)
     cluster.network.treat(Fate.LOST, Heartbeat)
     first.engine.folder.bytes_free = RESERVE_BYTES - 1
-    await until(lambda: first.health.bars)
+    await until(lambda: first.health.flags)
     assert isinstance(await cluster.put(0, key, None, condition=Condition(kind, written.version)), Written)
     assert first.coordinator.forwarded <= REDIRECTS_MAX
 
@@ -468,15 +468,15 @@ async def test_a_disk_at_the_edge_does_not_flap() -> None:
     cluster = await form_cluster()
     node = cluster.nodes[0]
     async with full(cluster, 0):
-        node.engine.folder.bytes_free = int(RESERVE_BYTES * ENOUGH) - 1
+        node.engine.folder.bytes_free = int(RESERVE_BYTES * RESUME_FACTOR) - 1
         await asyncio.sleep(2 * INTERVAL_S)
-        assert node.health.bars == HealthFlag.READ_ONLY
-        node.engine.folder.bytes_free = int(RESERVE_BYTES * ENOUGH)
+        assert node.health.flags == HealthFlag.READ_ONLY
+        node.engine.folder.bytes_free = int(RESERVE_BYTES * RESUME_FACTOR)
         await asyncio.sleep(2 * INTERVAL_S)
-        assert not node.health.bars
+        assert not node.health.flags
         node.engine.folder.bytes_free = RESERVE_BYTES
         await asyncio.sleep(2 * INTERVAL_S)
-        assert not node.health.bars
+        assert not node.health.flags
 
 
 async def test_a_small_disk_keeps_a_twentieth() -> None:
@@ -486,10 +486,10 @@ async def test_a_small_disk_keeps_a_twentieth() -> None:
     node.engine.folder.bytes_total = total
     node.engine.folder.bytes_free = total // 20
     await asyncio.sleep(2 * INTERVAL_S)
-    assert not node.health.bars
+    assert not node.health.flags
     node.engine.folder.bytes_free = total // 20 - 1
     await asyncio.sleep(2 * INTERVAL_S)
-    assert node.health.bars == HealthFlag.READ_ONLY
+    assert node.health.flags == HealthFlag.READ_ONLY
 
 
 @pytest.mark.parametrize("reserve_bytes", [RESERVE_BYTES, 0])
@@ -503,7 +503,7 @@ async def test_a_disk_without_any_room_ends_nothing(reserve_bytes: int) -> None:
     written = asyncio.ensure_future(cluster.put(1, KEY, b"during", needed=3))
     await asyncio.sleep(4 * INTERVAL_S)
     assert not written.done()
-    assert cluster.nodes[0].health.bars == HealthFlag.READ_ONLY | HealthFlag.STUCK
+    assert cluster.nodes[0].health.flags == HealthFlag.READ_ONLY | HealthFlag.STUCK
     assert isinstance(await cluster.put(0, KEY, None), NoDiskSpace), "it could only wait"
     assert cluster.values_on_disk(KEY) == [b"before", b"during", b"during"]
     folder.bytes_free = folder.bytes_total
@@ -512,4 +512,4 @@ async def test_a_disk_without_any_room_ends_nothing(reserve_bytes: int) -> None:
     assert outcome.acks == 3
     await asyncio.sleep(4 * INTERVAL_S)
     assert cluster.values_on_disk(KEY)[0] == b"during"
-    assert not cluster.nodes[0].health.bars
+    assert not cluster.nodes[0].health.flags

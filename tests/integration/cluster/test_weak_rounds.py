@@ -248,7 +248,7 @@ async def test_where_too_few_are_left_at_the_end_of_the_turn_nothing_is_sent(is_
     cluster.network.cut_off(1)
     cluster.network.cut_off(2)
     if not is_own_left:
-        node.health.bar(HealthFlag.UNVERIFIED, "for the test")
+        node.health.set_flag(HealthFlag.UNVERIFIED, "for the test")
     await asyncio.sleep(TURN_S)
     assert told == [Unavailable(2, int(is_own_left), ("n0",) if is_own_left else ())]
     await asyncio.sleep(1)

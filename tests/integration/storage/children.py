@@ -41,7 +41,7 @@ HINTS_PER_BATCH = 20
 def change(trees: HashTrees, key: bytes, before: int, after: int) -> tuple[int, int]:
     """The key's accepted ballot changed, NONE for no record; its leaf, and that one's sum."""
     digests = [digest(key, ballot) if ballot != NONE else 0 for ballot in (before, after)]
-    return trees.exchange(hash_of(key), *digests)
+    return trees.replace_digest(hash_of(key), *digests)
 
 
 class Trees:

@@ -225,7 +225,7 @@ async def test_after_a_kill_the_leaves_are_the_sums_of_the_rows_and_the_hints_ar
     assert page.complete
     trees = HashTrees(PARTITIONS, {})
     for row in page.rows:
-        trees.exchange(hash_of(row.key), 0, digest(row.key, row.ballot))
+        trees.replace_digest(hash_of(row.key), 0, digest(row.key, row.ballot))
     assert len(page.rows) >= min(last, 30)
     assert [trees.leaf_sums(partition) for partition in range(PARTITIONS)] == [
         HashTrees(PARTITIONS, engine.leaves).leaf_sums(partition) for partition in range(PARTITIONS)

@@ -21,7 +21,7 @@ from dataclasses import dataclass, field
 from random import Random
 from typing import Any
 
-from kvstore.cluster.membership.topology import Move, Phase, Topology
+from kvstore.cluster.membership.topology import ChangePhase, MembershipChange, Topology
 from kvstore.cluster.model.changes import RENEW, Put, is_plain_put
 from kvstore.cluster.model.consistency import majority
 from kvstore.cluster.model.requests import ALWAYS, Condition, ConditionKind
@@ -42,11 +42,11 @@ KEY = b"k"
 STRIDES = (1, 2, 30)
 """From one ballot of a node to its next: those of others fit between a record and the promise that came with it."""
 NEXT = {
-    Phase.ADMITTING: Phase.JOINT,
-    Phase.JOINT: Phase.STREAMING,
-    Phase.STREAMING: Phase.SWITCHED,
-    Phase.SWITCHED: Phase.DONE,
-    Phase.RETURNING: Phase.ABORTED,
+    ChangePhase.ADMITTING: ChangePhase.JOINT,
+    ChangePhase.JOINT: ChangePhase.STREAMING,
+    ChangePhase.STREAMING: ChangePhase.SWITCHED,
+    ChangePhase.SWITCHED: ChangePhase.DONE,
+    ChangePhase.RETURNING: ChangePhase.ABORTED,
 }
 Steps = Generator[Any, Any, tuple[str, Record | None]]
 
@@ -58,7 +58,7 @@ class Rules:
     counts_the_old: bool = True
     counts_the_new: bool = True
     minds_epochs: bool = True
-    streams_in: Phase = Phase.STREAMING
+    streams_in: ChangePhase = ChangePhase.STREAMING
     lists_a_majority: bool = True
     streams_promises: bool = True
     waits_for_the_stream: bool = True
@@ -166,45 +166,45 @@ class MovingWorld:
 
     # -- the replicas change -------------------------------------------------------------------------------------
 
-    def count(self, phase: Phase) -> int:
+    def count(self, phase: ChangePhase) -> int:
         """How many changes have come to that phase."""
-        return sum(each.last_move is not None and each.last_move.phase is phase for each in self.topologies)
+        return sum(each.last_change is not None and each.last_change.phase is phase for each in self.topologies)
 
     def _move(self) -> None:
         last = self.topologies[-1]
         rules = self.rules
-        homes = last.homes[0]
-        move = last.move
+        homes = last.owners[0]
+        move = last.change
         if move is None:
             if self.random.random() < self.options.rests:
                 return
-            size = self.options.sizes[(self.count(Phase.DONE) + 1) % len(self.options.sizes)]
+            size = self.options.sizes[(self.count(ChangePhase.DONE) + 1) % len(self.options.sizes)]
             free = [node_id for node_id in range(NODES) if not (self.options.are_disjoint and node_id in homes)]
-            self._commit(Phase.ADMITTING, homes, tuple(self.random.sample(free, size)))
+            self._commit(ChangePhase.ADMITTING, homes, tuple(self.random.sample(free, size)))
             return
         others = move.placement[0]
         if move.may_abort and self.random.random() < self.options.aborts:
-            self._commit(Phase.RETURNING, homes, others)
-        elif move.phase is Phase.SWITCHED and not rules.last_step_is_final:
-            self._commit(Phase.RETURNING, others, homes)
+            self._commit(ChangePhase.RETURNING, homes, others)
+        elif move.phase is ChangePhase.SWITCHED and not rules.last_step_is_final:
+            self._commit(ChangePhase.RETURNING, others, homes)
         elif move.phase is rules.streams_in and last.epoch not in self.streamed and rules.waits_for_the_stream:
             if self.stream is None or self.stream.quorum is None:
                 node = self.random.choice(others)
                 self._enter(node, last)
                 self.stream = self._start(node, self._stream(node, last, others), Call("stream", "", None, self.now))
-        elif move.phase is Phase.STREAMING:
-            self._commit(Phase.SWITCHED, others, homes)
+        elif move.phase is ChangePhase.STREAMING:
+            self._commit(ChangePhase.SWITCHED, others, homes)
         else:
             self._commit(NEXT[move.phase], homes, others)
 
-    def _commit(self, phase: Phase, homes: tuple[int, ...], others: tuple[int, ...]) -> None:
-        move = Move(0, (), phase, placement=(others,))
+    def _commit(self, phase: ChangePhase, homes: tuple[int, ...], others: tuple[int, ...]) -> None:
+        move = MembershipChange(0, (), phase, placement=(others,))
         self.topologies.append(Topology("", len(self.topologies), (), len(homes), 1, (homes,), move))
         for node in self.random.sample(range(NODES), self.random.randint(1, NODES)):
             self._enter(node, self.topologies[-1])
 
     def _stream(self, node: int, topology: Topology, new: tuple[int, ...]) -> Steps:
-        old = topology.homes[0]
+        old = topology.owners[0]
         needed = majority(len(old)) if self.rules.lists_a_majority else 1
         answers = yield AskOneSet(Listing(), needed, old)
         states = [state for _, state in answers if type(state) is ReplicaState]
@@ -233,13 +233,13 @@ class MovingWorld:
         if topology.epoch <= node.topology.epoch:
             return
         node.topology = topology
-        if not topology.keeps(node_id, 0) and self.random.random() < 0.7:
+        if not topology.holds_partition(node_id, 0) and self.random.random() < 0.7:
             node.state = ReplicaState()
 
     def _votes(self, topology: Topology) -> Votes:
         if self.rules.counts_the_old and self.rules.counts_the_new:
             return topology.votes_of(KEY)
-        counted = set(topology.sets[0][0 if self.rules.counts_the_old else -1])
+        counted = set(topology.replica_sets[0][0 if self.rules.counts_the_old else -1])
         return lambda node_ids: len(counted.intersection(node_ids))
 
     # -- calls -------------------------------------------------------------------------------------------------

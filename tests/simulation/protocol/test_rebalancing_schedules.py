@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvstore.cluster.membership.topology import Phase
+from kvstore.cluster.membership.topology import ChangePhase
 from tests.simulation.protocol.linearizable import is_linearizable
 from tests.simulation.protocol.rebalancing import MovingWorld, Options, Rules
 
@@ -37,7 +37,7 @@ MUTANTS = {
     "the-old-majority-only": (Rules(counts_the_new=False), "moving to three others"),
     "the-new-majority-only": (Rules(counts_the_old=False), "moving to three others"),
     "serves-any-epoch": (Rules(minds_epochs=False), "moving to three others"),
-    "streams-while-the-old-epoch-is-served": (Rules(streams_in=Phase.JOINT), "moving between one and three"),
+    "streams-while-the-old-epoch-is-served": (Rules(streams_in=ChangePhase.JOINT), "moving between one and three"),
     "streams-from-a-minority": (Rules(lists_a_majority=False), "moving to three others"),
     "streams-no-promises": (Rules(streams_promises=False), "moving under two that are apart"),
     "switches-before-the-stream": (Rules(waits_for_the_stream=False), "moving"),
@@ -61,8 +61,8 @@ def test_every_schedule_is_linearizable_while_replicas_change(preset: str) -> No
         world = MovingWorld(seed, PRESETS[preset], Rules())
         world.run()
         assert is_linearizable(world.history), f"{preset}: seed {seed}"
-        done = done + world.count(Phase.DONE)
-        aborted = aborted + world.count(Phase.ABORTED)
+        done = done + world.count(ChangePhase.DONE)
+        aborted = aborted + world.count(ChangePhase.ABORTED)
     assert min(done, aborted) > SEEDS / 4, "changes end, in both ways"
 
 

@@ -41,7 +41,7 @@ from kvstore.cluster.protocol.reader import Agreed, StrongRead
 from kvstore.cluster.protocol.steps import Pause, Propose, Replies, SendRequest
 from kvstore.cluster.protocol.weak_write import Taken, WeakWrite
 from kvstore.cluster.repair.tombstone_gc.safe_watermark import holds_back
-from kvstore.cluster.replica.barriers import Gates
+from kvstore.cluster.replica.barriers import Barriers
 from kvstore.storage.ballot import NODE_ID_BITS, NONE
 from kvstore.storage.record import Record, ReplicaState
 from tests.simulation.protocol.linearizable import EXPIRES, Call
@@ -111,7 +111,7 @@ class Replica:
         self.kept_aside: dict[int, Record] = {}
         self.under_way: set[int] = set()  # origins of the weak writes that this node coordinates
         self.floor = NONE
-        self.gates = Gates()
+        self.gates = Barriers()
         self.is_touched = False
         self.accepts: dict[tuple[int, int], Accept] = {}  # every one that ever came, by ballot and next ballot
 
@@ -125,7 +125,7 @@ class Replica:
         if decision.state is not self.state:
             self.is_touched = True
             if isinstance(request, Accept):
-                self.gates.note(0, request.record.ballot, "an accept")
+                self.gates.note_write(0, request.record.ballot, "an accept")
         self.state = decision.state
         if decision.displaced is not None and self.rules.keeps_displaced:
             self.keep(decision.displaced)
@@ -135,7 +135,7 @@ class Replica:
         if isinstance(request, Prepare):
             return acceptor.prepare(self.state, request)
         self.accepts[request.record.ballot, request.next_ballot] = request
-        if (refusal := acceptor.sealed(self.state, request, self.gates.sealed(0))) is not None:
+        if (refusal := acceptor.sealed(self.state, request, self.gates.committed_ballot(0))) is not None:
             return refusal
         return acceptor.accept(self.state, request)
 
@@ -143,7 +143,7 @@ class Replica:
         """Keeps a weak record aside, and says so to a gate."""
         self.kept_aside[record.version] = record
         if self.rules.minds_what_is_kept_aside:
-            self.gates.note(0, record.version, "a record kept aside")
+            self.gates.note_write(0, record.version, "a record kept aside")
 
     def is_clear(self, floor: int) -> bool:
         """Whether nothing as old as the floor is kept aside here or under way."""
@@ -161,7 +161,7 @@ class Replica:
 
     def restart(self) -> None:
         """What was in memory only is gone."""
-        self.gates = Gates()
+        self.gates = Barriers()
         self.under_way.clear()
 
     def relay(self, record: Record) -> None:
@@ -527,15 +527,15 @@ class World:
     def _gate(self, node_id: int, floor: int) -> bool:
         member = self.replicas[node_id]
         self.clocks[node_id] = max(self.clocks[node_id], floor >> NODE_ID_BITS)
-        member.gates.put_up(0, floor, 0.0)
+        member.gates.open(0, floor, 0.0)
         return member.is_clear(floor)
 
     def _confirm(self, node_id: int, floor: int) -> bool:
         member = self.replicas[node_id]
-        if member.gates.why_not(0, floor) is not None or not member.is_clear(floor):
+        if member.gates.failure_reason(0, floor) is not None or not member.is_clear(floor):
             return False
         if self.rules.seals:
-            member.gates.seal(0, floor)
+            member.gates.commit(0, floor)
         return True
 
     def _purge(self, replica: Replica, floor: int) -> Generator[None, None, None]:
@@ -557,7 +557,7 @@ class World:
             self.purged = max(self.purged, NONE if record is None else record.version)
             replica.state = ReplicaState()
             replica.raise_floor(floor)
-        replica.gates.purged(0, floor)
+        replica.gates.note_purged(0, floor)
 
     def _restart(self, node_id: int) -> None:
         for talk in self.talks:

@@ -32,14 +32,14 @@ class _Body(Struct, forbid_unknown_fields=True):
 class _Join(_Body):
     name: str
 
-    def step(self) -> steps.Step:
+    def step(self) -> steps.MembershipStep:
         return steps.Join(_parsed("name", self.name, parse_name))
 
 
 class _Leave(_Body):
     name: str
 
-    def step(self) -> steps.Step:
+    def step(self) -> steps.MembershipStep:
         return steps.Leave(_parsed("name", self.name, parse_name))
 
 
@@ -47,7 +47,7 @@ class _Replace(_Body):
     old: str
     new: str
 
-    def step(self) -> steps.Step:
+    def step(self) -> steps.MembershipStep:
         return steps.Replace(_parsed("old", self.old, parse_name), _parsed("new", self.new, parse_name))
 
 
@@ -55,33 +55,35 @@ class _Address(_Body):
     name: str
     address: str
 
-    def step(self) -> steps.Step:
+    def step(self) -> steps.MembershipStep:
         name = _parsed("name", self.name, parse_name)
         address = _parsed("address", self.address, parse_address)
         if address.is_wildcard:
             raise bad("address", f"{address} is one to listen on; write where the other members reach {name}")
-        return steps.Address(name, address.host, address.port)
+        return steps.SetAddress(name, address.host, address.port)
 
 
 class _Zone(_Body):
     name: str
     zone: str
 
-    def step(self) -> steps.Step:
-        return steps.Zone(_parsed("name", self.name, parse_name), self.zone and _parsed("zone", self.zone, parse_name))
+    def step(self) -> steps.MembershipStep:
+        return steps.SetZone(
+            _parsed("name", self.name, parse_name), self.zone and _parsed("zone", self.zone, parse_name)
+        )
 
 
 class _Replicas(_Body):
     replicas: int
 
-    def step(self) -> steps.Step:
+    def step(self) -> steps.MembershipStep:
         if not 1 <= self.replicas <= REPLICAS_MAX:
             raise bad("replicas", f"it must be a whole number from 1 to {REPLICAS_MAX}")
-        return steps.Replicas(self.replicas)
+        return steps.SetReplicas(self.replicas)
 
 
 class _Balance(_Body):
-    def step(self) -> steps.Step:
+    def step(self) -> steps.MembershipStep:
         return steps.Balance()
 
 

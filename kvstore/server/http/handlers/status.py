@@ -53,7 +53,7 @@ async def overview(visit: RequestContext) -> Response:
                 for node in visit.service.backend.admin.candidates()
             ],
             "placement": view.topology.placement,
-            "moving": view.topology.moving,
+            "moving": view.topology.moving_partitions,
             "authentication": visit.service.access is not None,
             "restore_unfinished": view.is_restore_unfinished,
             "convergence": view.convergence,
@@ -71,7 +71,7 @@ async def homes(visit: RequestContext) -> Response:
     topology = visit.service.view.topology
     partitions = [
         {"replicas": [*map(topology.name_of, holding)], "arriving": topology.names(set(asked) - set(holding))}
-        for holding, asked in zip(topology.homes, topology.replica_ids, strict=True)
+        for holding, asked in zip(topology.owners, topology.replica_ids, strict=True)
     ]
     return json_response({"epoch": topology.epoch, "partitions": partitions if topology.epoch else []})
 

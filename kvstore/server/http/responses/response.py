@@ -211,7 +211,7 @@ def adjust_for_membership_change(problem: Problem, view: ClusterView) -> Problem
     is_member = topology.epoch and view.node_name in topology.by_name
     if problem.code in ("quorum-too-small", "quorum-too-large") and not is_member:
         return Problem("quorum-unavailable", "This node is no member of a cluster, and nothing was done. Ask another.")
-    if problem.code == "quorum-unavailable" and topology.moving and not topology.is_ending:
+    if problem.code == "quorum-unavailable" and topology.moving_partitions and not topology.is_ending:
         problem.detail += (
             " Partitions are moving, and need their old and their new replicas: see `kvstore cluster progress`, "
             "and `abort` if those that it waits for stay away."

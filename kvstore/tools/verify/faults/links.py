@@ -26,7 +26,7 @@ import msgspec
 
 from kvstore.api.addresses import Address
 from kvstore.cluster.link.frames import FRAME_BYTES_MAX, LENGTH_BYTES, decode_requests, encode
-from kvstore.cluster.link.handshake import Hello, decode_greeting
+from kvstore.cluster.link.handshake import Hello, decode_handshake
 from kvstore.cluster.protocol.heartbeat_messages import Heartbeat
 from kvstore.cluster.protocol.messages import Accept, Prepare, Read
 
@@ -165,7 +165,7 @@ class Links:
 
     async def _serve(self, target: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         first = await _read_frame(reader)
-        greeting = decode_greeting(first[LENGTH_BYTES:])
+        greeting = decode_handshake(first[LENGTH_BYTES:])
         if not isinstance(greeting, Hello):
             return
         source = greeting.identity.name

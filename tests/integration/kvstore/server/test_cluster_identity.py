@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from kvstore.api.addresses import parse_address, parse_members
-from kvstore.cluster.membership.peer_history import PEERS, PeerMemory
-from kvstore.cluster.membership.topology import Member, encode_topology, form
+from kvstore.cluster.membership.peer_history import PEERS, PeerHistory
+from kvstore.cluster.membership.topology import Member, encode_topology, initial_topology
 from kvstore.cluster.recovery.startup_check import PLACE, RECOVERY
 from kvstore.cluster.replica.hash_trees import HashTrees, digest
 from kvstore.server.config.node_config import NodeConfig
@@ -20,7 +20,9 @@ from kvstore.storage.keyspace import hash_of
 from kvstore.storage.record import Hint, Record, ReplicaState
 from tests.support.memory_engine import MemoryEngine, MemoryFolder
 
-KNOWN = form("kvstore", {name: ("10.0.0.1", port) for port, name in enumerate(("n1", "n2", "n3"), 7101)}, {}, 3, 4)
+KNOWN = initial_topology(
+    "kvstore", {name: ("10.0.0.1", port) for port, name in enumerate(("n1", "n2", "n3"), 7101)}, {}, 3, 4
+)
 RECORD = Record(9, 9, True, b"value")
 
 
@@ -41,9 +43,9 @@ IN_PLACE = told("n1=10.0.0.1:7101,n2=10.0.0.1:7102,n3=10.0.0.1:7103")
 async def copy(*, is_torn: bool = False, place: bytes = b"here") -> MemoryEngine:
     """n3's folder with one key, which was sent into recovery by copies of other moments."""
     trees = HashTrees(4, {})
-    peers = PeerMemory(None)
-    peers.met(0, "folder of n1", 7, 1_000)
-    leaf, total = trees.exchange(hash_of(b"key"), 0, digest(b"key", RECORD.ballot))
+    peers = PeerHistory(None)
+    peers.note_full_member(0, "folder of n1", 7, 1_000)
+    leaf, total = trees.replace_digest(hash_of(b"key"), 0, digest(b"key", RECORD.ballot))
     facts = {TOPOLOGY: encode_topology(KNOWN), PEERS: peers.pack(), RECOVERY: b"it is older", PLACE: place}
     hints = {1: Hint(b"key", RECORD, (0, 2), True), 2: Hint(b"key", RECORD, (1,), False)}
     folder = MemoryFolder()
@@ -60,7 +62,7 @@ async def test_what_was_true_of_the_originals_is_forgotten() -> None:
     topology = await known_topology(ALL, engine, "there", 0)
     assert topology == await known_topology(ALL, engine, "there", 0), "a flag that stays does nothing more"
     assert engine.metadata[RECOVERY] == b""
-    remembered = PeerMemory(engine.metadata[PEERS]).tell(0, 8)
+    remembered = PeerHistory(engine.metadata[PEERS]).history_for(0, 8)
     assert remembered is not None
     assert (remembered.incarnation, remembered.commit_sequence) == ("folder of n1", 0)
 

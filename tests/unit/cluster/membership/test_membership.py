@@ -12,8 +12,15 @@ from kvstore.cluster.membership.failure_detector import (
     HEARTBEAT_INTERVAL_S,
     FailureDetector,
 )
-from kvstore.cluster.membership.membership import FORMING, Membership, contradiction, founded, is_complete, misplaced
-from kvstore.cluster.membership.topology import Topology, decode_topology, encode_topology, form
+from kvstore.cluster.membership.membership import (
+    FORMING,
+    Membership,
+    address_mismatch,
+    copies_have_all_writes,
+    topology_from_copies,
+    zone_mismatch,
+)
+from kvstore.cluster.membership.topology import Topology, decode_topology, encode_topology, initial_topology
 from kvstore.cluster.model.consistency import Level, QuorumTooLarge, QuorumTooSmall, majority, quorum_size
 from kvstore.cluster.model.placement import replica_set
 from kvstore.cluster.protocol.quorum import Quorum, VoteResult
@@ -106,8 +113,8 @@ def test_partitions_and_their_first_places_are_shared_evenly() -> None:
 
 def test_every_node_forms_the_same_first_topology() -> None:
     """Whatever the order of its flags; what one encodes the other decodes."""
-    one = form("c", ADDRESSES, {}, 3, PARTITIONS)
-    other = form("c", dict(reversed(ADDRESSES.items())), {}, 3, PARTITIONS)
+    one = initial_topology("c", ADDRESSES, {}, 3, PARTITIONS)
+    other = initial_topology("c", dict(reversed(ADDRESSES.items())), {}, 3, PARTITIONS)
     assert one == other
     assert one.fingerprint == other.fingerprint
     assert decode_topology(encode_topology(one)) == one
@@ -118,27 +125,27 @@ def test_every_node_forms_the_same_first_topology() -> None:
 @pytest.mark.parametrize(
     "other",
     [
-        form("d", ADDRESSES, {}, 3, PARTITIONS),
-        form("c", ADDRESSES | {"n4": ("10.0.0.4", 7101)}, {}, 3, PARTITIONS),
-        form("c", ADDRESSES | {"n3": ("10.0.0.4", 7101)}, {}, 3, PARTITIONS),
-        form("c", ADDRESSES | {"n3": ("10.0.0.3", 7102)}, {}, 3, PARTITIONS),
-        form("c", {"m" + name: address for name, address in ADDRESSES.items()}, {}, 3, PARTITIONS),
-        form("c", ADDRESSES, {}, 2, PARTITIONS),
-        form("c", ADDRESSES, {}, 3, PARTITIONS * 2),
+        initial_topology("d", ADDRESSES, {}, 3, PARTITIONS),
+        initial_topology("c", ADDRESSES | {"n4": ("10.0.0.4", 7101)}, {}, 3, PARTITIONS),
+        initial_topology("c", ADDRESSES | {"n3": ("10.0.0.4", 7101)}, {}, 3, PARTITIONS),
+        initial_topology("c", ADDRESSES | {"n3": ("10.0.0.3", 7102)}, {}, 3, PARTITIONS),
+        initial_topology("c", {"m" + name: address for name, address in ADDRESSES.items()}, {}, 3, PARTITIONS),
+        initial_topology("c", ADDRESSES, {}, 2, PARTITIONS),
+        initial_topology("c", ADDRESSES, {}, 3, PARTITIONS * 2),
     ],
     ids=["cluster name", "one more", "host", "port", "names", "replication factor", "partitions"],
 )
 def test_a_cluster_formed_from_anything_else_is_another_cluster(other: Topology) -> None:
     """Nodes that were told different things must not vote together."""
-    topology = form("c", ADDRESSES, {}, 3, PARTITIONS)
+    topology = initial_topology("c", ADDRESSES, {}, 3, PARTITIONS)
     assert other.cluster_id != topology.cluster_id
     assert other.fingerprint != topology.fingerprint
 
 
 def test_zones_and_epoch_are_in_the_fingerprint() -> None:
     """They are not in the cluster's id, for a node may learn them late; peers compare the fingerprint too."""
-    topology = form("c", ADDRESSES, {}, 3, PARTITIONS)
-    zoned = form("c", ADDRESSES, {"n1": "a"}, 3, PARTITIONS)
+    topology = initial_topology("c", ADDRESSES, {}, 3, PARTITIONS)
+    zoned = initial_topology("c", ADDRESSES, {"n1": "a"}, 3, PARTITIONS)
     assert zoned.cluster_id == topology.cluster_id
     assert zoned.fingerprint != topology.fingerprint
     assert msgspec.structs.replace(topology, epoch=2).fingerprint != topology.fingerprint
@@ -148,7 +155,7 @@ def test_slots_end_where_ballots_have_no_room_for_more() -> None:
     """The slot is a part of every ballot."""
     many = {f"n{number}": ("10.0.0.1", number) for number in range(NODE_IDS_MAX + 1)}
     with pytest.raises(ValueError, match="slots end at 1023"):
-        form("c", many, {}, 3, 1)
+        initial_topology("c", many, {}, 3, 1)
 
 
 # -- membership ----------------------------------------------------------------------------------------------------
@@ -156,7 +163,9 @@ def test_slots_end_where_ballots_have_no_room_for_more() -> None:
 
 def _forming(unheard: set[str]) -> tuple[Membership, list[Topology]]:
     formed: list[Topology] = []
-    return Membership(form("c", ADDRESSES, {"n1": "a"}, 3, 8), unheard=unheard, on_formed=formed.append), formed
+    return Membership(
+        initial_topology("c", ADDRESSES, {"n1": "a"}, 3, 8), unknown_zones=unheard, on_formed=formed.append
+    ), formed
 
 
 def test_nobody_votes_until_every_member_has_said_its_zone() -> None:
@@ -164,25 +173,25 @@ def test_nobody_votes_until_every_member_has_said_its_zone() -> None:
     membership, formed = _forming({"n2", "n3"})
     assert not membership.is_formed
     assert membership.topology.epoch == FORMING
-    assert membership.admit("n3", "c") is None
-    assert membership.unheard == ["n2"]
+    assert membership.check_peer("n3", "c") is None
+    assert membership.unknown_zones == ["n2"]
     assert not membership.is_formed
-    assert membership.admit("n3", "c") is None, "it may introduce itself again"
-    assert membership.admit("n2", "b") is None
+    assert membership.check_peer("n3", "c") is None, "it may introduce itself again"
+    assert membership.check_peer("n2", "b") is None
     assert membership.is_formed
-    assert formed == [form("c", ADDRESSES, {"n1": "a", "n2": "b", "n3": "c"}, 3, 8)]
+    assert formed == [initial_topology("c", ADDRESSES, {"n1": "a", "n2": "b", "n3": "c"}, 3, 8)]
     assert membership.topology == formed[0]
-    assert membership.admit("n2", "b") is None
+    assert membership.check_peer("n2", "b") is None
     assert len(formed) == 1
 
 
 def test_a_stranger_and_a_member_that_moved_are_refused_with_a_reason() -> None:
     """And leave the topology as it was."""
     membership, _ = _forming({"n2", "n3"})
-    membership.admit("n2", "b")
+    membership.check_peer("n2", "b")
     before = membership.topology
-    assert "no member of this cluster" in (membership.admit("n9", "b") or "")
-    assert "zone 'x'" in (membership.admit("n2", "x") or "")
+    assert "no member of this cluster" in (membership.check_peer("n9", "b") or "")
+    assert "zone 'x'" in (membership.check_peer("n2", "x") or "")
     assert membership.topology == before
 
 
@@ -201,7 +210,7 @@ def _beating(interval_s: float, count: int = 100) -> tuple[FailureDetector, floa
     now_s = 0.0
     for _ in range(count):
         now_s += interval_s
-        detector.heard(1, now_s)
+        detector.record_activity(1, now_s)
     return detector, now_s
 
 
@@ -210,9 +219,9 @@ def test_a_node_never_heard_is_not_alive() -> None:
     detector, now_s = _beating(HEARTBEAT_INTERVAL_S)
     assert detector.is_alive(1, now_s)
     assert not detector.is_alive(2, now_s)
-    detector.gone(1)
+    detector.forget(1)
     assert not detector.is_alive(1, now_s)
-    detector.heard(1, now_s)
+    detector.record_activity(1, now_s)
     assert detector.is_alive(1, now_s)
 
 
@@ -232,7 +241,7 @@ def test_a_burst_of_messages_makes_nobody_impatient() -> None:
 
 def test_a_node_that_was_busy_itself_suspects_nobody_for_it() -> None:
     detector, now_s = _beating(HEARTBEAT_INTERVAL_S)
-    detector.was_deaf(5.0, now_s + 5.0)
+    detector.discount_stall(5.0, now_s + 5.0)
     assert detector.is_alive(1, now_s + 5.5)
     assert not detector.is_alive(1, now_s + 5.7)
 
@@ -240,8 +249,8 @@ def test_a_node_that_was_busy_itself_suspects_nobody_for_it() -> None:
 def test_a_node_that_was_busy_itself_trusts_nobody_for_longer() -> None:
     """Last words of a peer that was paused as well are read before this node knows that it was busy."""
     detector, now_s = _beating(HEARTBEAT_INTERVAL_S)
-    detector.heard(1, now_s + 30.0)
-    detector.was_deaf(30.0, now_s + 30.0)
+    detector.record_activity(1, now_s + 30.0)
+    detector.discount_stall(30.0, now_s + 30.0)
     assert not detector.is_alive(1, now_s + 33.1)
 
 
@@ -299,37 +308,42 @@ ELSEWHERE = {name: ("127.0.0.1", port) for name, (_, port) in ADDRESSES.items()}
 
 def test_what_a_node_is_told_has_to_fit_its_folder() -> None:
     """Whoever is told other members, or other places of theirs, runs on a copy or has moved."""
-    known = form("c", ADDRESSES, {}, 3, 8)
-    assert contradiction(known, ADDRESSES) is None
-    assert contradiction(known, ELSEWHERE) == "n1 is at 10.0.0.1:7101, and --members says 127.0.0.1:7101"
-    assert misplaced(known, {"n1": "", "n2": ""}) is None
-    assert misplaced(known, {"n2": "a"}) == "n2 stands in zone '', and the settings say 'a'"
-    assert "names n1, n2" in (contradiction(known, {name: ADDRESSES[name] for name in ("n2", "n1")}) or "")
+    known = initial_topology("c", ADDRESSES, {}, 3, 8)
+    assert address_mismatch(known, ADDRESSES) is None
+    assert address_mismatch(known, ELSEWHERE) == "n1 is at 10.0.0.1:7101, and --members says 127.0.0.1:7101"
+    assert zone_mismatch(known, {"n1": "", "n2": ""}) is None
+    assert zone_mismatch(known, {"n2": "a"}) == "n2 stands in zone '', and the settings say 'a'"
+    assert "names n1, n2" in (address_mismatch(known, {name: ADDRESSES[name] for name in ("n2", "n1")}) or "")
 
 
 def test_copies_make_one_new_cluster_with_the_replicas_where_they_were() -> None:
     """Each works it out for itself, again at each start; even at the old addresses it is another cluster."""
-    known = form("c", ADDRESSES, {"n1": "a", "n2": "b"}, 3, 8)
-    new = founded(known, "c", ELSEWHERE, 3)
-    assert new == founded(known, "c", dict(reversed(ELSEWHERE.items())), 3)
-    assert founded(new, "c", ELSEWHERE, 3) is new
+    known = initial_topology("c", ADDRESSES, {"n1": "a", "n2": "b"}, 3, 8)
+    new = topology_from_copies(known, "c", ELSEWHERE, 3)
+    assert new == topology_from_copies(known, "c", dict(reversed(ELSEWHERE.items())), 3)
+    assert topology_from_copies(new, "c", ELSEWHERE, 3) is new
     assert new.replica_ids == known.replica_ids
-    assert new.cluster_id == form("c", ELSEWHERE, {}, 3, 8, is_of_copies=True).cluster_id, "an empty folder may join"
-    assert len({known.cluster_id, new.cluster_id, founded(known, "c", ADDRESSES, 3).cluster_id}) == 3
-    assert is_complete(known, new)
+    assert new.cluster_id == initial_topology("c", ELSEWHERE, {}, 3, 8, is_of_copies=True).cluster_id, (
+        "an empty folder may join"
+    )
+    assert len({known.cluster_id, new.cluster_id, topology_from_copies(known, "c", ADDRESSES, 3).cluster_id}) == 3
+    assert copies_have_all_writes(known, new)
 
 
 def test_a_few_copies_are_enough_where_they_hold_all_keys() -> None:
     """A cluster of one folder of three keeps that one's slot, and may miss what only the others had."""
-    known = form("c", ADDRESSES, {}, 3, 8)
-    one, two = (founded(known, "c", {name: ELSEWHERE[name] for name in names}, 3) for names in (["n2"], ["n1", "n3"]))
+    known = initial_topology("c", ADDRESSES, {}, 3, 8)
+    one, two = (
+        topology_from_copies(known, "c", {name: ELSEWHERE[name] for name in names}, 3)
+        for names in (["n2"], ["n1", "n3"])
+    )
     assert [member.node_id for member in one.members] == [known.by_name["n2"].node_id]
-    assert not is_complete(known, one)
-    assert is_complete(known, two)
-    five = form("c", {name: ("10.0.0.1", port) for port, name in enumerate(NAMES)}, {}, 3, 8)
+    assert not copies_have_all_writes(known, one)
+    assert copies_have_all_writes(known, two)
+    five = initial_topology("c", {name: ("10.0.0.1", port) for port, name in enumerate(NAMES)}, {}, 3, 8)
     with pytest.raises(ValueError, match="copy the folders of all members"):
-        founded(five, "c", ELSEWHERE, 3)
+        topology_from_copies(five, "c", ELSEWHERE, 3)
     with pytest.raises(ValueError, match="--replicas 3"):
-        founded(known, "c", ELSEWHERE, 2)
+        topology_from_copies(known, "c", ELSEWHERE, 2)
     with pytest.raises(ValueError, match="copies keep their names"):
-        founded(known, "c", {"test": ("127.0.0.1", 1)}, 3)
+        topology_from_copies(known, "c", {"test": ("127.0.0.1", 1)}, 3)

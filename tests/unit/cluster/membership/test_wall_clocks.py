@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.cluster.membership.wall_clocks import SAMPLES_MAX, Verdict, WallClocks
+from kvstore.cluster.membership.wall_clocks import SAMPLES_MAX, ClockStatus, WallClocks
 from kvstore.cluster.runtime.skewed_clock import LOOK_AGAIN_S, BentClock
 from tests.unit.cluster.runtime.test_ballot_clock import HandClock
 
@@ -18,44 +18,44 @@ BASE_MS = 1_790_000_000_000.0
 
 def told(clocks: WallClocks, node_id: int, ahead_ms: float, *, at_s: float = 100.0, way_s: float = 0.001) -> None:
     """The peer answers with a wall clock that is so far ahead of ours; its answer takes as long as the question."""
-    clocks.heard(node_id, int(BASE_MS + at_s * 1000 + ahead_ms), at_s - way_s, at_s + way_s)
+    clocks.record_sample(node_id, int(BASE_MS + at_s * 1000 + ahead_ms), at_s - way_s, at_s + way_s)
 
 
-def judged(*ahead_ms: float | None, own_step_ms: float = 0) -> tuple[Verdict, set[int]]:
+def judged(*ahead_ms: float | None, own_step_ms: float = 0) -> tuple[ClockStatus, set[int]]:
     """The verdict, with peers in slots 1, 2, ... that are so far ahead of the time; None was never heard."""
     clocks = WallClocks(ALLOWED_MS)
     for node_id, ahead in enumerate(ahead_ms, start=1):
         if ahead is not None:
             told(clocks, node_id, ahead)
-    judgement = clocks.judge(BASE_MS + own_step_ms, range(1, len(ahead_ms) + 1))
-    return judgement.verdict, set(judgement.off_ms)
+    judgement = clocks.assess(BASE_MS + own_step_ms, range(1, len(ahead_ms) + 1))
+    return judgement.status, set(judgement.differing_ms)
 
 
 @pytest.mark.parametrize(
     ("peers", "own", "verdict", "off"),
     [
-        pytest.param((0, 0), 0, Verdict.RIGHT, set(), id="all agree"),
-        pytest.param((0, 0), HOUR_MS, Verdict.WRONG, {1, 2}, id="ours is ahead"),
-        pytest.param((0, 0), -HOUR_MS, Verdict.WRONG, {1, 2}, id="ours is behind"),
-        pytest.param((4_900, -4_900), 0, Verdict.RIGHT, set(), id="within what is allowed, both ways"),
-        pytest.param((5_100, 0), 0, Verdict.RIGHT, {1}, id="one peer is off: a majority is right"),
+        pytest.param((0, 0), 0, ClockStatus.RIGHT, set(), id="all agree"),
+        pytest.param((0, 0), HOUR_MS, ClockStatus.WRONG, {1, 2}, id="ours is ahead"),
+        pytest.param((0, 0), -HOUR_MS, ClockStatus.WRONG, {1, 2}, id="ours is behind"),
+        pytest.param((4_900, -4_900), 0, ClockStatus.RIGHT, set(), id="within what is allowed, both ways"),
+        pytest.param((5_100, 0), 0, ClockStatus.RIGHT, {1}, id="one peer is off: a majority is right"),
         pytest.param(
-            (HOUR_MS, HOUR_MS), HOUR_MS, Verdict.RIGHT, set(), id="a majority that is wrong together is right"
+            (HOUR_MS, HOUR_MS), HOUR_MS, ClockStatus.RIGHT, set(), id="a majority that is wrong together is right"
         ),
-        pytest.param((-HOUR_MS, HOUR_MS), 0, Verdict.WRONG, {1, 2}, id="all three differ: nobody is right"),
-        pytest.param((None, None), HOUR_MS, Verdict.OPEN, set(), id="nobody was heard"),
-        pytest.param((0, None), HOUR_MS, Verdict.OPEN, {1}, id="the third may agree with either"),
-        pytest.param((0, None), 0, Verdict.RIGHT, set(), id="two of three agree"),
-        pytest.param((HOUR_MS,), 0, Verdict.WRONG, {1}, id="two members that differ: neither is right"),
-        pytest.param((None,), 0, Verdict.OPEN, set(), id="one of two, alone"),
-        pytest.param((0, 0, None, None), HOUR_MS, Verdict.OPEN, {1, 2}, id="two of five against us"),
-        pytest.param((0, 0, 0, None), HOUR_MS, Verdict.WRONG, {1, 2, 3}, id="three of five against us"),
-        pytest.param((0, HOUR_MS, HOUR_MS), 0, Verdict.WRONG, {2, 3}, id="two against two"),
-        pytest.param((), HOUR_MS, Verdict.RIGHT, set(), id="a single node is right by itself"),
+        pytest.param((-HOUR_MS, HOUR_MS), 0, ClockStatus.WRONG, {1, 2}, id="all three differ: nobody is right"),
+        pytest.param((None, None), HOUR_MS, ClockStatus.UNKNOWN, set(), id="nobody was heard"),
+        pytest.param((0, None), HOUR_MS, ClockStatus.UNKNOWN, {1}, id="the third may agree with either"),
+        pytest.param((0, None), 0, ClockStatus.RIGHT, set(), id="two of three agree"),
+        pytest.param((HOUR_MS,), 0, ClockStatus.WRONG, {1}, id="two members that differ: neither is right"),
+        pytest.param((None,), 0, ClockStatus.UNKNOWN, set(), id="one of two, alone"),
+        pytest.param((0, 0, None, None), HOUR_MS, ClockStatus.UNKNOWN, {1, 2}, id="two of five against us"),
+        pytest.param((0, 0, 0, None), HOUR_MS, ClockStatus.WRONG, {1, 2, 3}, id="three of five against us"),
+        pytest.param((0, HOUR_MS, HOUR_MS), 0, ClockStatus.WRONG, {2, 3}, id="two against two"),
+        pytest.param((), HOUR_MS, ClockStatus.RIGHT, set(), id="a single node is right by itself"),
     ],
 )
 def test_a_majority_of_the_members_knows_the_time(
-    peers: tuple[float | None, ...], own: float, verdict: Verdict, off: set[int]
+    peers: tuple[float | None, ...], own: float, verdict: ClockStatus, off: set[int]
 ) -> None:
     assert judged(*peers, own_step_ms=own) == (verdict, off)
 
@@ -81,7 +81,7 @@ def test_a_peer_is_wrong_by_the_measure_that_it_has_for_itself(
     for node_id, ahead in enumerate(peers, start=1):
         if ahead is not None:
             told(clocks, node_id, ahead)
-    judgement = clocks.judge(BASE_MS + own, range(1, len(peers) + 1))
+    judgement = clocks.assess(BASE_MS + own, range(1, len(peers) + 1))
     assert set(judgement.wrong_ms) == wrong
 
 
@@ -107,12 +107,12 @@ def test_an_answer_that_lay_about_says_nothing() -> None:
     """A paused node finds answers that waited for it: their time is old, and nobody's clock is wrong."""
     clocks = WallClocks(ALLOWED_MS)
     told(clocks, 1, 0)
-    clocks.heard(1, int(BASE_MS + 101_000), 101.0, 161.0)
+    clocks.record_sample(1, int(BASE_MS + 101_000), 101.0, 161.0)
     assert clocks.offset_ms(1, BASE_MS) == pytest.approx(0, abs=1)
-    assert clocks.judge(BASE_MS, [1]).verdict is Verdict.RIGHT
+    assert clocks.assess(BASE_MS, [1]).status is ClockStatus.RIGHT
     fresh = WallClocks(ALLOWED_MS)
-    fresh.heard(1, int(BASE_MS + 101_000), 101.0, 161.0)
-    assert fresh.judge(BASE_MS, [1]).verdict is Verdict.OPEN
+    fresh.record_sample(1, int(BASE_MS + 101_000), 101.0, 161.0)
+    assert fresh.assess(BASE_MS, [1]).status is ClockStatus.UNKNOWN
 
 
 def test_a_peer_that_stepped_is_seen_at_once() -> None:

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from kvstore.cluster.link.span_recorder import FORWARD, Wait
+from kvstore.cluster.link.span_recorder import FORWARD, RecordedWait
 from kvstore.cluster.protocol.trace_messages import Cause
-from kvstore.cluster.tracing.attribution import Share, critical_path, node_to_blame
+from kvstore.cluster.tracing.attribution import TimeShare, critical_path, slowest_node
 
 
 @pytest.mark.parametrize(
@@ -14,12 +14,12 @@ from kvstore.cluster.tracing.attribution import Share, critical_path, node_to_bl
     [({"bc": 600, "ab": 300}, "b"), ({"ba": 600, "ab": 300}, "b"), ({"bc": 600, "ab": 40}, "c")],
 )
 def test_the_far_node_is_at_an_end_of_all_slow_links(links: dict[str, int], far: str) -> None:
-    shares = [Share(Cause.NETWORK, node=ends[1], asked_by=ends[0], ms=ms) for ends, ms in links.items()]
-    assert node_to_blame(shares, coordinator="a") == far
+    shares = [TimeShare(Cause.NETWORK, node=ends[1], asked_by=ends[0], ms=ms) for ends, ms in links.items()]
+    assert slowest_node(shares, coordinator="a") == far
 
 
 def test_an_unanswered_forward_is_blamed_only_where_it_explains_the_time() -> None:
-    accept = Wait("accept", b"k", began_s=0, node_id=1, ended_s=2)
-    early, late = (Wait(FORWARD, b"other", began_s, node_id=2) for began_s in (0.1, 1.5))
+    accept = RecordedWait("accept", b"k", start_s=0, node_id=1, end_s=2)
+    early, late = (RecordedWait(FORWARD, b"other", began_s, node_id=2) for began_s in (0.1, 1.5))
     assert critical_path([accept, early], None, 0, 2) == {early}
     assert critical_path([accept, late], None, 0, 2) == {accept}

@@ -18,8 +18,8 @@ JSON = {"Content-Type": "application/json"}
 async def test_what_is_sent_is_what_the_node_is_asked(node: Node) -> None:
     for route, body, asked in [
         ("replace", {"old": "n3", "new": "n4"}, ("stage", steps.Replace("n3", "n4"))),
-        ("address", {"name": "n2", "address": "[0::1]:7"}, ("stage", steps.Address("n2", "::1", 7))),
-        ("zone", {"name": "n2", "zone": ""}, ("stage", steps.Zone("n2", ""))),
+        ("address", {"name": "n2", "address": "[0::1]:7"}, ("stage", steps.SetAddress("n2", "::1", 7))),
+        ("zone", {"name": "n2", "zone": ""}, ("stage", steps.SetZone("n2", ""))),
         ("balance", None, ("stage", steps.Balance())),
         ("commit", None, ("commit", None)),
         ("commit", {"plan_id": "p"}, ("commit", "p")),

@@ -10,8 +10,8 @@ from collections.abc import AsyncIterator
 import pytest
 
 from kvstore.api.addresses import Address
-from kvstore.cluster.link.frames import Requests, decode_requests, encode
-from kvstore.cluster.link.handshake import Hello, Identity, encode_greeting
+from kvstore.cluster.link.frames import RequestFrame, decode_requests, encode
+from kvstore.cluster.link.handshake import Hello, NodeIdentity, encode_handshake
 from kvstore.cluster.model.changes import Settle
 from kvstore.cluster.protocol.messages import Forward, Prepare, Read
 from kvstore.tools.verify.faults.links import Links, Post, repeatable
@@ -28,7 +28,7 @@ def framed(payload: bytes) -> bytes:
 
 def hello(name: str) -> bytes:
     """How a node begins."""
-    return framed(encode_greeting(Hello(Identity(1, "c", name, "i", "", "h:1"), "b", b"nonce")))
+    return framed(encode_handshake(Hello(NodeIdentity(1, "c", name, "i", "", "h:1"), "b", b"nonce")))
 
 
 async def frame(reader: asyncio.StreamReader) -> bytes:
@@ -192,10 +192,10 @@ async def test_noise_is_let_go(wire: Wire) -> None:
 
 def test_what_is_handed_to_a_primary_never_comes_twice() -> None:
     forward = Forward(b"k", Settle(), 2, 1000)
-    both = Requests(4, 5, 6, [(1, forward), (2, Prepare(b"k", 7)), (3, Read(b"k", True))])
+    both = RequestFrame(4, 5, 6, [(1, forward), (2, Prepare(b"k", 7)), (3, Read(b"k", True))])
     twice = repeatable(framed(encode(both)))
     assert twice is not None
     requests = decode_requests(twice[4:])
     assert (requests.epoch, requests.fingerprint, requests.sent_ms) == (4, 5, 6)
     assert [number for number, _ in requests.items] == [2, 3]
-    assert repeatable(framed(encode(Requests(4, 5, 6, [(1, forward)])))) is None
+    assert repeatable(framed(encode(RequestFrame(4, 5, 6, [(1, forward)])))) is None

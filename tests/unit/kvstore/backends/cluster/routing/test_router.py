@@ -9,12 +9,12 @@ import msgspec
 
 from kvstore.backends.cluster.routing.route import Destination
 from kvstore.backends.cluster.routing.table import LEARN_AFTER, LOOK_AGAIN_S, LOOK_EVERY_S, SPREAD, Router
-from kvstore.cluster.membership.topology import form
+from kvstore.cluster.membership.topology import initial_topology
 from tests.unit.kvstore.backends.cluster.routing.test_table import overview
 
 NAMES = ("n1", "n2", "n3")
-THREE = form("c", {name: (name, 1) for name in NAMES}, {}, 3, 64)
-FOUR = form("c", {name: (name, 1) for name in (*NAMES, "n4")}, {}, 3, 64)
+THREE = initial_topology("c", {name: (name, 1) for name in NAMES}, {}, 3, 64)
+FOUR = initial_topology("c", {name: (name, 1) for name in (*NAMES, "n4")}, {}, 3, 64)
 LATEST_S = LOOK_AGAIN_S * (1 + SPREAD) + 0.01
 
 

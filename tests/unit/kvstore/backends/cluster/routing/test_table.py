@@ -14,7 +14,7 @@ from kvstore.api.paths import key_path
 from kvstore.backends.cluster.routing.route import Destination, route_of
 from kvstore.backends.cluster.routing.table import MemberTold, Overview, RoutingTable, decode_overview
 from kvstore.cluster.membership.health import HealthFlag, NodeHealth, PeerHealth
-from kvstore.cluster.membership.topology import Topology, form
+from kvstore.cluster.membership.topology import Topology, initial_topology
 from kvstore.cluster.model.locks.state import lock_key
 from kvstore.cluster.model.locks.vote import vote_key
 
@@ -28,7 +28,9 @@ def clusters(draw: st.DrawFn) -> tuple[Topology, frozenset[int]]:
     names = NAMES[: draw(st.integers(2, 7))]
     zones = {name: draw(st.sampled_from(["", "a", "b"])) for name in names}
     addresses = {name: (name, 1) for name in names}
-    topology = form("c", addresses, zones, draw(st.integers(1, 7)), draw(st.sampled_from([1, 7, 64, 4_096])))
+    topology = initial_topology(
+        "c", addresses, zones, draw(st.integers(1, 7)), draw(st.sampled_from([1, 7, 64, 4_096]))
+    )
     if draw(st.booleans()):
         sets = draw(st.lists(st.permutations(range(len(names))), min_size=1, max_size=4))
         placement = tuple(tuple(node_ids[: topology.n]) for node_ids in sets)
@@ -129,7 +131,7 @@ def test_an_endpoint_that_was_dropped_is_not_named_and_the_next_in_line_is(
     assert after.endpoint_for(wanted) == table_of(topology, rest).endpoint_for(wanted)
 
 
-THREE = form("c", {name: (name, 1) for name in NAMES[:3]}, {}, 3, 64)
+THREE = initial_topology("c", {name: (name, 1) for name in NAMES[:3]}, {}, 3, 64)
 ALL = frozenset({0, 1, 2})
 
 
@@ -160,7 +162,7 @@ def test_the_newest_topology_counts_and_who_knows_an_older_one_is_not_asked_firs
 
 
 def test_of_two_clusters_that_of_the_first_endpoint_counts() -> None:
-    other = form("another", {name: (name, 1) for name in NAMES[:3]}, {}, 3, 64)
+    other = initial_topology("another", {name: (name, 1) for name in NAMES[:3]}, {}, 3, 64)
     told = {
         "http://a": overview(THREE, "n1", ALL),
         "http://b": overview(other, "n2", ALL, epoch=9),
@@ -174,7 +176,7 @@ def test_of_two_clusters_that_of_the_first_endpoint_counts() -> None:
 
 def test_who_waits_to_be_admitted_or_has_left_has_no_say_and_is_not_named() -> None:
     told = {
-        "http://waits": overview(form("c", {"n4": ("n4", 1)}, {}, 3, 64), "n4", ALL, epoch=0),
+        "http://waits": overview(initial_topology("c", {"n4": ("n4", 1)}, {}, 3, 64), "n4", ALL, epoch=0),
         "http://left": overview(THREE, "n5", frozenset()),
         "http://a": overview(THREE, "n1", ALL),
         "http://b": overview(THREE, "n2", ALL),
@@ -273,7 +275,7 @@ def test_bars_are_what_makes_a_member_unfit() -> None:
     """`unfit` is empty exactly where a peer's bars are: on that rests that the client sees what nodes see."""
     judging = PeerHealth(lambda node_id: True, 9, NodeHealth())
     for bar in HealthFlag:
-        judging.told(0, bar)
+        judging.note_flags(0, bar)
         assert not judging.is_writable(0)
-    judging.told(0, HealthFlag(0))
+    judging.note_flags(0, HealthFlag(0))
     assert judging.is_writable(0)
