@@ -13,6 +13,7 @@ import msgspec
 from msgspec.structs import replace
 
 from kvstore.api.limits import BATCH_BODY_BYTES_MAX
+from kvstore.api.operation_json import TxnComparison, TxnOperation
 from kvstore.backends.arguments import checked, checked_comparison
 from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.key_requests import ask, described, fence_for, fence_of, fence_option, lifetime_of, version_of
@@ -26,6 +27,8 @@ _KINDS = {kind.__name__.lower(): kind for kind in get_args(Step)}
 
 
 class _Document(msgspec.Struct, forbid_unknown_fields=True):
+    """A transaction whose elements are not validated yet, so that an error can name the element that is wrong."""
+
     compare: tuple[dict[str, Any], ...] = ()
     operations: tuple[dict[str, Any], ...] = ()
 
@@ -48,7 +51,7 @@ def txn_command(choices: CliOptions, *, source: str, fence: str | None) -> None:
     """
     said = _document(source.removeprefix("@"))
     given = fence_for(choices, fence)
-    compare = _each("compare", said.compare, lambda members: checked_comparison(_made(Compare, members)))
+    compare = _each("compare", said.compare, _comparison)
     steps = [replace(step, fence=step.fence or given) for step in _each("operations", said.operations, _step)]
     only_reads = all(isinstance(step, Get) for step in steps) and choices.idempotency_key is None
     try:
@@ -83,51 +86,57 @@ def _each(name: str, written: Sequence[dict[str, Any]], read: Callable[[dict[str
     for place, members in enumerate(written):
         try:
             made.append(read(members))
-        except (ValueError, KvstoreError) as fault:
+        except (ValueError, msgspec.ValidationError, KvstoreError) as fault:
             raise click.UsageError(f"nothing was done: {name}[{place}]: {fault}") from None
     return made
 
 
-def _step(members: dict[str, Any]) -> Any:
-    if (kind := _KINDS.get(str(members.pop("op", "")))) is None:
-        raise ValueError(f"op is one of {', '.join(_KINDS)}")
-    return checked(_made(kind, members))
+def _comparison(fields: dict[str, Any]) -> Compare:
+    return checked_comparison(_convert(fields, TxnComparison, Compare))
 
 
-def _made(kind: type[msgspec.Struct], members: dict[str, Any]) -> Any:
-    """Raises ValueError."""
-    fields: dict[str, Any] = {}
-    for name, said in members.items():
-        field = "value" if name == "value_base64" else name
-        if field in fields or field not in kind.__struct_fields__:
-            raise ValueError(f"{name!r} has no place here; it takes one each of {', '.join(kind.__struct_fields__)}")
+def _step(fields: dict[str, Any]) -> Any:
+    if (kind := _KINDS.get(str(fields.get("op")))) is None:
+        raise ValueError(f"op must be one of {', '.join(_KINDS)}")
+    return checked(_convert(fields, TxnOperation, kind))
+
+
+def _convert(fields: dict[str, Any], json_type: type[msgspec.Struct], api_type: type[msgspec.Struct]) -> Any:
+    """Validate a JSON object as `json_type`, and return it as `api_type`. Raises ValueError or ValidationError."""
+    allowed = api_type.__struct_fields__
+    json_names: dict[str, str] = {}
+    for name in fields:
+        if name == "op" and json_type is TxnOperation:
+            continue
+        argument = "value" if name == "value_base64" else name
+        if argument in json_names or argument not in allowed:
+            raise ValueError(f"{name!r} is not allowed here; give each of these at most once: {', '.join(allowed)}")
+        json_names[argument] = name
+    parsed = msgspec.convert(fields, json_type)
+    arguments: dict[str, Any] = {}
+    for argument, name in json_names.items():
         try:
-            fields[field] = _field(name, said)
-        except (ValueError, msgspec.ValidationError) as fault:
-            raise ValueError(f"{name}: {fault}") from None
+            arguments[argument] = _parse_field(name, getattr(parsed, name))
+        except (ValueError, msgspec.ValidationError) as error:
+            raise ValueError(f"{name}: {error}") from None
     try:
-        return kind(**fields)
+        return api_type(**arguments)
     except TypeError as missing:
         raise ValueError(str(missing)) from None
 
 
-def _field(name: str, said: object) -> object:
+def _parse_field(name: str, value: Any) -> object:
+    """Convert a JSON field to the type that the Python API takes."""
     match name:
-        case "by" | "min" | "max":
-            return msgspec.convert(said, int)
-        case "create" | "keep_ttl" | "exists":
-            return msgspec.convert(said, bool)
         case "value_base64":
-            return msgspec.convert(said, bytes)
-        case "version" if said is None:
-            return None
-        case "version" | "if_match":
-            return version_of(msgspec.convert(said, str))
+            return msgspec.convert(value, bytes)
+        case "version" | "if_match" if value is not None:
+            return version_of(value)
         case "ttl":
-            return lifetime_of(str(said))
+            return lifetime_of(value)
         case "fence":
-            return fence_of(unquote(msgspec.convert(said, str)), {})
-    return msgspec.convert(said, str)
+            return fence_of(unquote(value), {})
+    return value
 
 
 def _row(step: Step, result: Any) -> dict[str, Any]:

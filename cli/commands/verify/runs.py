@@ -17,7 +17,7 @@ from kvstore.api.addresses import kind_of, without_user
 from kvstore.api.connection_problems import combined_problem_fields
 from kvstore.api.paths import WHOAMI
 from kvstore.backends.cluster.nodes import LOOK_TIMEOUT_S, Nodes
-from kvstore.backends.cluster.requests import transaction_of
+from kvstore.backends.cluster.operation_bodies import transaction_of
 from kvstore.backends.store import CallOptions
 from kvstore.cli.commands.status import ask_each, nobody_among
 from kvstore.cli.commands.verify.render import judge_aloud, show_judgement

@@ -4,33 +4,21 @@ from __future__ import annotations
 
 import os
 import re
-from base64 import b64encode
-from collections.abc import Callable, Sequence
-from typing import Any
 from urllib.parse import quote
 
-import msgspec
-import orjson
 from msgspec.structs import replace
 
 from kvstore.api import paths
-from kvstore.api.durations import duration_text
 from kvstore.api.limits import DEFAULT_CONTENT_TYPE
-from kvstore.api.paths import value_members
 from kvstore.backends.arguments import bytes_of
 from kvstore.backends.cluster.nodes import Request
 from kvstore.backends.store import CallOptions
 from kvstore.errors import ConditionFailed
-from kvstore.values import Append, Compare, Delete, Fence, Get, GetSet, Incr, Put, Step, Touch
+from kvstore.values import Append, Delete, Fence, Get, GetSet, Incr, Put, Step, Touch
 
 JSON = {"Content-Type": "application/json"}
-_CONTROL_BYTES = bytes(set(range(32)) - set(b"\b\t\n\f\r"))
-"""JSON writes each of these as six bytes."""
-_SHORT_VALUE_BYTES = 1_024
-_OLDER_BODY_BYTES_MAX = 16 << 20
-"""The largest batch body that older nodes accept."""
 _NEEDS_NO_QUOTING = re.compile(r"[A-Za-z0-9_.~/-]*").fullmatch
-_WITH_VALUE = (Put, Append, GetSet)
+WITH_VALUE = (Put, Append, GetSet)
 _ROUTES = {
     Get: ("GET", paths.KEYS),
     Put: ("PUT", paths.KEYS),
@@ -61,9 +49,9 @@ def request_of(step: Step, terms: CallOptions, *, may_repeat: bool = False) -> R
     body = b""
     if isinstance(step, Get):
         return Request(method, path, query, headers)
-    for name, value in _particulars(step).items():
+    for name, value in specific_fields(step).items():
         query[name.replace("_", "-")] = str(value).lower()
-    if isinstance(step, _WITH_VALUE):
+    if isinstance(step, WITH_VALUE):
         headers["Content-Type"], body = step.content_type or DEFAULT_CONTENT_TYPE, bytes_of(step.value)
     # Over one version it is made once at most, however often it is sent: that version is gone for good then.
     may_repeat = may_repeat or (isinstance(step.if_match, str) and step.if_match != "*")
@@ -71,19 +59,6 @@ def request_of(step: Step, terms: CallOptions, *, may_repeat: bool = False) -> R
     return Request(
         method, path, query, headers, body, may_repeat, ttl_s=ttl_s, unknown_if=ConditionFailed, may_have_id=True
     )
-
-
-def transaction_of(compare: Sequence[Compare], steps: Sequence[Step], terms: CallOptions) -> Request:
-    """Build the request for a transaction. One that only reads may be repeated. Raises TooLarge."""
-    from kvstore.api.size_limits import check_sent  # noqa: PLC0415 - it loads parts of the node, which `kvstore get` avoids
-
-    values = (getattr(part, "value", None) for part in (*compare, *steps))
-    check_sent(sum(len(bytes_of(value)) for value in values if value is not None))
-    said = {"compare": [*map(_comparison_json, compare)], "operations": [*map(operation_json, steps)]}
-    only_reads = all(isinstance(step, Get) for step in steps)
-    lowest_key = min([part.key for part in (*compare, *steps)], default="").encode()
-    body = msgspec.json.encode(said)
-    return Request("POST", paths.TXN, query_of(terms), JSON, body, only_reads, lowest_key=lowest_key)
 
 
 def keyed(request: Request, terms: CallOptions, *, by_itself: bool = True) -> Request:
@@ -113,62 +88,11 @@ def _conditions(operation: Step) -> dict[str, str]:
     return headers
 
 
-def batch_body(operations: Sequence[Step]) -> bytes:
-    """Encode a batch. A node fingerprints the body, so it is the same as an older client's wherever that one fits."""
-    body = orjson.dumps({"operations": [*map(operation_json, operations)]})
-    if b'"value_base64"' not in body:
-        return body
-    if len(body) > _OLDER_BODY_BYTES_MAX:  # the older encoding is never shorter
-        return body
-    older = orjson.dumps({"operations": [operation_json(one, value_members) for one in operations]})
-    return older if len(older) <= _OLDER_BODY_BYTES_MAX else body
-
-
-def operation_json(operation: Step, encode: Callable[[bytes], dict[str, str]] | None = None) -> dict[str, Any]:
-    """An operation as batches and transactions have it."""
-    told: dict[str, Any] = {"op": type(operation).__name__.lower(), "key": operation.key, **_particulars(operation)}
-    if not isinstance(operation, (Get, Delete)) and operation.ttl is not None:
-        told["ttl"] = duration_text(operation.ttl)
-    if isinstance(operation, _WITH_VALUE):
-        told |= (encode or _shortest_members)(bytes_of(operation.value))
-        if operation.content_type is not None:
-            told["content_type"] = operation.content_type
-    if not isinstance(operation, Get):
-        if isinstance(operation.if_match, str):
-            told["if_match"] = operation.if_match
-        elif operation.if_match is None:
-            told["create"] = True
-    if isinstance(operation.fence, Fence):
-        told["fence"] = fence_text(operation.fence)
-    return told
-
-
-def _shortest_members(value: bytes) -> dict[str, str]:
-    """Encode a value for JSON. Text with many control characters, such as zero bytes, is shorter in base64."""
-    if len(value) > _SHORT_VALUE_BYTES and _escape_bytes(value) > len(value) // 3:
-        return {"value_base64": b64encode(value).decode()}
-    return value_members(value)
-
-
-def _escape_bytes(value: bytes) -> int:
-    """Return the bytes that JSON adds for the control characters in this value, if it is text."""
-    return 5 * (len(value) - len(value.translate(None, _CONTROL_BYTES)))
-
-
-def _particulars(step: Step) -> dict[str, int | str]:
-    """What only some kinds have, by its name in JSON."""
+def specific_fields(step: Step) -> dict[str, int | str]:
+    """Return the fields that only some operations have, under their JSON names."""
     if isinstance(step, (Put, GetSet)):
         return {"keep_ttl": True} if step.keep_ttl else {}
     if isinstance(step, Incr):
         numbers = {"by": step.by, "min": step.min, "max": step.max}
         return {name: number for name, number in numbers.items() if number is not None}
     return {"ttl": "never"} if isinstance(step, Touch) and step.ttl is None else {}
-
-
-def _comparison_json(comparison: Compare) -> dict[str, Any]:
-    if comparison.value is not None:
-        return {"key": comparison.key, **_shortest_members(bytes_of(comparison.value))}
-    return {
-        "key": comparison.key,
-        **({"exists": True} if comparison.version == "*" else {"version": comparison.version}),
-    }

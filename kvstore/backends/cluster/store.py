@@ -23,7 +23,7 @@ from kvstore.backends.cluster import responses, sessions
 from kvstore.backends.cluster.connections import NodeAnswer
 from kvstore.backends.cluster.locks import HttpLocks
 from kvstore.backends.cluster.nodes import Nodes, Request, refuses_key
-from kvstore.backends.cluster.requests import JSON, batch_body, keyed, query_of, request_of, transaction_of
+from kvstore.backends.cluster.requests import JSON, keyed, query_of, request_of
 from kvstore.backends.cluster.responses import Reader, Result, error_of_fields
 from kvstore.backends.credentials import NOBODY, Credentials
 from kvstore.backends.events import EventBatch
@@ -130,6 +130,8 @@ class HttpStore:
         self, compare: Sequence[values.Compare], steps: Sequence[values.Step], terms: CallOptions
     ) -> list[Any]:
         """All or nothing."""
+        from kvstore.backends.cluster.operation_bodies import transaction_of  # noqa: PLC0415 - for a fast CLI start
+
         request = transaction_of(compare, steps, terms)
         only_reads = request.may_repeat
         keys = [one.key for one in compare] + [step.key for step in steps]
@@ -168,6 +170,8 @@ class HttpStore:
 
     async def batch(self, operations: Sequence[values.Operation], terms: CallOptions) -> BatchResults:
         """One result for each, in order."""
+        from kvstore.backends.cluster.operation_bodies import batch_body  # noqa: PLC0415 - for a fast CLI start
+
         reads = [isinstance(operation, values.Get) for operation in operations]
         body = batch_body(operations)
         request = Request("POST", BATCH, query_of(terms), JSON, body, may_repeat=all(reads))

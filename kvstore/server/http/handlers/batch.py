@@ -15,7 +15,7 @@ from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 from itertools import chain
-from typing import Any, Literal
+from typing import Any
 
 import msgspec
 import structlog
@@ -24,6 +24,7 @@ from msgspec.structs import replace
 
 from kvstore.api import validation
 from kvstore.api.limits import BATCH_BODY_BYTES_MAX, BATCH_BYTES_MAX, DEFAULT_CONTENT_TYPE
+from kvstore.api.operation_json import BatchBody, BatchOperation
 from kvstore.api.paths import value_members
 from kvstore.api.size_limits import check_sent
 from kvstore.api.validation import bad
@@ -71,38 +72,15 @@ AT_ONCE_BYTES_MAX = 1 << 20
 """A larger body is not held three times for the sake of speed."""
 
 
-class BatchBody(Struct, forbid_unknown_fields=True):
+class RawBatchBody(Struct, forbid_unknown_fields=True):
     """The request's body. Operations are parsed one by one, so that a bad one leaves the others alone."""
 
     operations: list[Raw]
 
 
-class WrittenOperation(Struct, forbid_unknown_fields=True, gc=False):
-    """One operation, as it is written."""
-
-    op: Literal["get", "put", "delete"]
-    key: str
-    value: str | UnsetType = UNSET
-    value_base64: str | UnsetType = UNSET
-    if_match: str | UnsetType = UNSET
-    """A version, with or without the double quotes of an ETag, or `*`."""
-    create: bool | UnsetType = UNSET
-    """Only where there is no value. A deletion then says whether it is still so."""
-    content_type: str | UnsetType = UNSET
-    ttl: str | UnsetType = UNSET
-    fence: str | UnsetType = UNSET
-    """As in the header KV-Fence."""
-
-
-class WholeBody(Struct, forbid_unknown_fields=True):
-    """The request's body, where each of its operations is well formed, as nearly always."""
-
-    operations: list[WrittenOperation]
-
-
-Sent = WrittenOperation | Raw
+Sent = BatchOperation | Raw
 """An operation of a body: as it was read, or still to be."""
-_decode_whole = msgspec.json.Decoder(WholeBody).decode
+_decode_whole = msgspec.json.Decoder(BatchBody).decode
 _encode = msgspec.json.Encoder().encode
 _FOR_PUT_ONLY = ("value", "value_base64", "content_type", "ttl")
 
@@ -118,7 +96,7 @@ def parse_batch(body: bytes) -> Sequence[Sent]:
     """The operations of a batch, each still to be checked. Raises BadRequest bad-json or too-large."""
     at_once = _parse_at_once(body) if len(body) <= AT_ONCE_BYTES_MAX else None
     outline = outline_of(body)
-    operations = decode_json(body, BatchBody).operations if at_once is None else at_once
+    operations = decode_json(body, RawBatchBody).operations if at_once is None else at_once
     validation.operations(len(operations))
     if at_once is None:
         reject_duplicate_fields(outline)
@@ -142,7 +120,7 @@ def _parse_at_once(body: bytes) -> Sequence[Sent] | None:
 
 def name_of(sent: Sent) -> Named:
     """What the operation says that it is, whatever else is wrong with it."""
-    if isinstance(sent, WrittenOperation):
+    if isinstance(sent, BatchOperation):
         return Named(sent.op, sent.key)
     try:
         return decode_json(sent, Named)
@@ -152,7 +130,7 @@ def name_of(sent: Sent) -> Named:
 
 def parse_operation(sent: Sent, choice: QueryParams, value_bytes_max: int) -> ReadRequest | WriteRequest:
     """The request that the operation stands for. Raises BadRequest."""
-    operation = sent if isinstance(sent, WrittenOperation) else decode_json(sent, WrittenOperation)
+    operation = sent if isinstance(sent, BatchOperation) else decode_json(sent, BatchOperation)
     key = validation.key(operation.key.encode())
     if operation.op == "get":
         refuse_fields(operation, (*_FOR_PUT_ONLY, "if_match", "create"))
@@ -187,7 +165,7 @@ def value_in(text: str | UnsetType, coded: str | UnsetType, value_bytes_max: int
     return value
 
 
-def condition_in(operation: WrittenOperation) -> Condition:
+def condition_in(operation: BatchOperation) -> Condition:
     """What its `if_match` or `create` asks."""
     if operation.if_match is UNSET:
         return IF_ABSENT if operation.create is True else ALWAYS
@@ -199,14 +177,14 @@ def condition_in(operation: WrittenOperation) -> Condition:
         raise bad("if_match", f"{fault}; send the one that was read, or *") from None
 
 
-def fence_in(operation: WrittenOperation, level: Level) -> Fence | None:
+def fence_in(operation: BatchOperation, level: Level) -> Fence | None:
     """Its fence, if it has one."""
     if operation.fence is UNSET:
         return None
     return parse_fence(operation.fence, level, is_read=operation.op == "get")
 
 
-def refuse_fields(operation: WrittenOperation, names: tuple[str, ...]) -> None:
+def refuse_fields(operation: BatchOperation, names: tuple[str, ...]) -> None:
     """Those that mean nothing for it."""
     for name in names:
         if getattr(operation, name) is not UNSET:
@@ -495,7 +473,7 @@ def _response_too_large() -> Problem:
 
 async def reserved_run(visit: RequestContext, operations: Sequence[Sent], sent: int) -> BatchRun:
     """Wait until the value budget has room for the operations, which contain about `sent` bytes. Raises Problem."""
-    names = (one.key if type(one) is WrittenOperation else name_of(one).key for one in operations)
+    names = (one.key if type(one) is BatchOperation else name_of(one).key for one in operations)
     keys = [key for name in names if type(name) is str and 0 < len(key := name.encode()) <= KEY_BYTES_MAX]
     sizes, left_s = await visit.service.budget.reserve_batch(visit, keys, sent)
     fits_at_once = sent + sum(map(sizes.__getitem__, keys)) <= BYTES_SIDE_BY_SIDE

@@ -10,10 +10,11 @@ import asyncio
 from collections.abc import AsyncIterator
 
 from kvstore.api.limits import LIST_LIMIT_MAX
+from kvstore.api.operation_json import BatchOperation
 from kvstore.api.validation import bad
 from kvstore.cluster.runtime.byte_pool import in_chunks
 from kvstore.errors import Outcome
-from kvstore.server.http.handlers.batch import WrittenOperation, reserved_run
+from kvstore.server.http.handlers.batch import reserved_run
 from kvstore.server.http.handlers.kv import readable_page
 from kvstore.server.http.parsing.conditions import reject_conditions
 from kvstore.server.http.pipeline.context import RequestContext
@@ -40,7 +41,7 @@ async def delete(visit: RequestContext) -> Response:
     deleted = 0
     try:
         async for keys in walk.pages(None if visit.params.limit else DELETED_BYTES_MAX):
-            operations = [WrittenOperation("delete", key) for key in keys]
+            operations = [BatchOperation("delete", key) for key in keys]
             results = await (await reserved_run(visit, operations, 0)).results(operations)
             failures = [result for result in results if result["status"] != 200]
             deleted += len(results) - len(failures)

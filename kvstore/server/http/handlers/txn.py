@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from typing import Literal
-
-from msgspec import UNSET, Struct, UnsetType
+from msgspec import UNSET
 
 from kvstore.api import validation
 from kvstore.api.limits import BATCH_BODY_BYTES_MAX, DEFAULT_CONTENT_TYPE
+from kvstore.api.operation_json import TxnBody, TxnComparison, TxnOperation
 from kvstore.api.size_limits import bytes_sent, check_sent
 from kvstore.api.validation import bad
 from kvstore.cluster.model.consistency import Level
@@ -16,7 +15,7 @@ from kvstore.cluster.model.requests import ALWAYS
 from kvstore.errors import KvstoreError
 from kvstore.server.auth.rights import Right
 from kvstore.server.http.handlers.atomic_operations import Members, header_lines, members_of, transact
-from kvstore.server.http.handlers.batch import WrittenOperation, condition_in, fence_in, refuse_fields, value_in
+from kvstore.server.http.handlers.batch import condition_in, fence_in, refuse_fields, value_in
 from kvstore.server.http.idempotency import atomic_writes
 from kvstore.server.http.parsing.bodies import decode_strictly
 from kvstore.server.http.parsing.conditions import IF_ABSENT, IF_EXISTS, parse_if_match, reject_conditions
@@ -38,63 +37,44 @@ _FIELDS = {
 _NOT_FOR = {op: tuple(sorted(set().union(*_FIELDS.values()) - set(own))) for op, own in _FIELDS.items()}
 
 
-class _Comparison(Struct, forbid_unknown_fields=True):
-    key: str
-    version: str | UnsetType | None = UNSET
-    """null, which a get tells of a key without a value, stands for none."""
-    exists: bool | UnsetType = UNSET
-    value: str | UnsetType = UNSET
-    value_base64: str | UnsetType = UNSET
-    op = "compare"
-
-    def edit(self, value_bytes_max: int) -> Edit:
-        if [self.version, self.exists, self.value, self.value_base64].count(UNSET) != 3:
-            raise bad("compare", "each has one of version, exists, value and value_base64")
-        if self.exists is not UNSET or self.version is None:
-            return Edit(None, IF_EXISTS if self.exists is True else IF_ABSENT)
-        if self.version is UNSET:
-            return Edit(None, ALWAYS, value_in(self.value, self.value_base64, value_bytes_max))
-        try:
-            return Edit(None, parse_if_match(self.version))
-        except ValueError as wrong:
-            raise bad("version", f"{wrong}; send the one that was read") from None
+def _parse_comparison(comparison: TxnComparison, value_bytes_max: int) -> Edit:
+    if [comparison.version, comparison.exists, comparison.value, comparison.value_base64].count(UNSET) != 3:
+        raise bad("compare", "each has one of version, exists, value and value_base64")
+    if comparison.exists is not UNSET or comparison.version is None:
+        return Edit(None, IF_EXISTS if comparison.exists is True else IF_ABSENT)
+    if comparison.version is UNSET:
+        return Edit(None, ALWAYS, value_in(comparison.value, comparison.value_base64, value_bytes_max))
+    try:
+        return Edit(None, parse_if_match(comparison.version))
+    except ValueError as wrong:
+        raise bad("version", f"{wrong}; send the one that was read") from None
 
 
-class _Operation(WrittenOperation):
-    op: Literal["get", "put", "delete", "incr", "append", "touch", "getset"]  # type: ignore[assignment]
-    keep_ttl: bool | UnsetType = UNSET
-    by: int | UnsetType = UNSET
-    min: int | UnsetType = UNSET
-    max: int | UnsetType = UNSET
-
-    def edit(self, value_bytes_max: int) -> Edit:
-        refuse_fields(self, _NOT_FOR[self.op])
-        ttl_ms = 0 if self.ttl is UNSET else parse_ttl(self.ttl, may_be_never=self.op == "touch")
-        return Edit(self._action(value_bytes_max), condition_in(self), None, fence_in(self, Level.STRONG), ttl_ms)
-
-    def _action(self, value_bytes_max: int) -> Get | Set | Add | Append | Touch:
-        match self.op:
-            case "get":
-                return Get()
-            case "delete":
-                return Set(None)
-            case "touch" if self.ttl is UNSET:
-                raise bad("ttl", "a touch needs it: a time, or never")
-            case "touch":
-                return Touch()
-            case "incr":
-                least, most = (None if limit is UNSET else limit for limit in (self.min, self.max))
-                return validation.addition(1 if self.by is UNSET else self.by, least, most)
-        value = value_in(self.value, self.value_base64, value_bytes_max)
-        content_type = validation.content_type(self.content_type or DEFAULT_CONTENT_TYPE)
-        if self.op == "append":
-            return Append(value, content_type, value_bytes_max)
-        return Set(value, content_type, self.keep_ttl is True, tells_old=self.op == "getset")
+def _parse_operation(operation: TxnOperation, value_bytes_max: int) -> Edit:
+    refuse_fields(operation, _NOT_FOR[operation.op])
+    ttl_ms = 0 if operation.ttl is UNSET else parse_ttl(operation.ttl, may_be_never=operation.op == "touch")
+    action = _parse_action(operation, value_bytes_max)
+    return Edit(action, condition_in(operation), None, fence_in(operation, Level.STRONG), ttl_ms)
 
 
-class _Body(Struct, forbid_unknown_fields=True):
-    compare: tuple[_Comparison, ...] = ()
-    operations: tuple[_Operation, ...] = ()
+def _parse_action(operation: TxnOperation, value_bytes_max: int) -> Get | Set | Add | Append | Touch:
+    match operation.op:
+        case "get":
+            return Get()
+        case "delete":
+            return Set(None)
+        case "touch" if operation.ttl is UNSET:
+            raise bad("ttl", "a touch needs it: a time, or never")
+        case "touch":
+            return Touch()
+        case "incr":
+            least, most = (None if limit is UNSET else limit for limit in (operation.min, operation.max))
+            return validation.addition(1 if operation.by is UNSET else operation.by, least, most)
+    value = value_in(operation.value, operation.value_base64, value_bytes_max)
+    content_type = validation.content_type(operation.content_type or DEFAULT_CONTENT_TYPE)
+    if operation.op == "append":
+        return Append(value, content_type, value_bytes_max)
+    return Set(value, content_type, operation.keep_ttl is True, tells_old=operation.op == "getset")
 
 
 async def post_txn(visit: RequestContext) -> Response:
@@ -109,25 +89,32 @@ async def post_txn(visit: RequestContext) -> Response:
 
 def _parse(visit: RequestContext, body: bytes) -> tuple[list[tuple[bytes, Edit]], list[Members]]:
     """Return the checked edits and the position of each. Nothing keeps the parsed body, which has the values again."""
-    said = decode_strictly(body, _Body)
-    written: list[_Comparison | _Operation] = [*said.compare, *said.operations]
+    said = decode_strictly(body, TxnBody)
+    written: list[TxnComparison | TxnOperation] = [*said.compare, *said.operations]
     validation.operations(len(written))
     places: list[Members] = [{"compare": place, "key": one.key} for place, one in enumerate(said.compare)]
     places += [{"operation": place, "key": one.key} for place, one in enumerate(said.operations)]
     edits = [_edit(visit, one, place) for one, place in zip(written, places, strict=True)]
     validation.transaction(edits)
     check_sent(bytes_sent(edit for _, edit in edits))
-    visit.audit_entries = [{"method": one.op.upper(), "right": _rights(one.op)[0], "key": one.key} for one in written]
+    names = ["compare"] * len(said.compare) + [operation.op for operation in said.operations]
+    visit.audit_entries = [
+        {"method": name.upper(), "right": _rights(name)[0], "key": one.key}
+        for name, one in zip(names, written, strict=True)
+    ]
     if (access := visit.service.access) is not None:
-        for one, (key, edit) in zip(written, edits, strict=True):
-            for right in _rights(one.op):
+        for name, (key, edit) in zip(names, edits, strict=True):
+            for right in _rights(name):
                 access.require(visit.caller, right, key, edit.fence)
     return edits, places
 
 
-def _edit(visit: RequestContext, written: _Comparison | _Operation, place: Members) -> tuple[bytes, Edit]:
+def _edit(visit: RequestContext, written: TxnComparison | TxnOperation, place: Members) -> tuple[bytes, Edit]:
     try:
-        return validation.key(written.key.encode()), written.edit(visit.value_bytes_max)
+        key = validation.key(written.key.encode())
+        if isinstance(written, TxnComparison):
+            return key, _parse_comparison(written, visit.value_bytes_max)
+        return key, _parse_operation(written, visit.value_bytes_max)
     except KvstoreError as refusal:
         raise Problem(refusal.code, refusal.detail, **refusal.fields, **place) from None
 

@@ -1,0 +1,109 @@
+"""Encodes batches and transactions as request bodies.
+
+Import this module only where a batch or a transaction is sent, so that single-key commands start without it.
+"""
+
+from __future__ import annotations
+
+from base64 import b64encode
+from collections.abc import Callable, Sequence
+from typing import Any, TypeVar, cast
+
+import msgspec
+
+from kvstore.api import paths
+from kvstore.api.durations import duration_text
+from kvstore.api.operation_json import BatchBody, BatchOperation, TxnBody, TxnComparison, TxnOperation
+from kvstore.api.paths import value_members
+from kvstore.backends.arguments import bytes_of
+from kvstore.backends.cluster.nodes import Request
+from kvstore.backends.cluster.requests import JSON, WITH_VALUE, fence_text, query_of, specific_fields
+from kvstore.backends.store import CallOptions
+from kvstore.values import Compare, Delete, Fence, Get, Step
+
+_CONTROL_BYTES = bytes(set(range(32)) - set(b"\b\t\n\f\r"))
+"""The control characters that JSON writes as six bytes each."""
+_SHORT_VALUE_BYTES = 1_024
+"""A text value up to this size is always sent as text, because base64 could save little."""
+_OLDER_BODY_BYTES_MAX = 16 << 20
+"""The largest batch body that nodes of older releases accept."""
+
+OperationT = TypeVar("OperationT", bound=BatchOperation)
+_ValueEncoder = Callable[[bytes], dict[str, str]]
+
+# The hook turns an instance of a subclass of str, which a caller may pass as a key, into a plain string.
+_encode = msgspec.json.Encoder(enc_hook=str.__str__).encode
+
+
+def transaction_of(compare: Sequence[Compare], steps: Sequence[Step], options: CallOptions) -> Request:
+    """Build the request for a transaction. A read-only transaction is marked as safe to retry. Raises TooLarge."""
+    from kvstore.api.size_limits import check_sent  # noqa: PLC0415 - it loads parts of the node, which a batch avoids
+
+    values = (getattr(part, "value", None) for part in (*compare, *steps))
+    check_sent(sum(len(bytes_of(value)) for value in values if value is not None))
+    operations = tuple(_operation_json(TxnOperation, step, _shortest_fields) for step in steps)
+    body = _encode(TxnBody(tuple(map(_comparison_json, compare)), operations))
+    only_reads = all(isinstance(step, Get) for step in steps)
+    lowest_key = min([part.key for part in (*compare, *steps)], default="").encode()
+    return Request("POST", paths.TXN, query_of(options), JSON, body, only_reads, lowest_key=lowest_key)
+
+
+def batch_body(operations: Sequence[Step]) -> bytes:
+    """Encode the body of a batch request.
+
+    A node computes the idempotency fingerprint from the body. So the body is the one that an older client would send
+    (which sends all valid UTF-8 as text), unless that body would be too large for an older node.
+    """
+    body = _encode_batch(operations, _shortest_fields)
+    if b'"value_base64"' not in body:
+        return body
+    if len(body) > _OLDER_BODY_BYTES_MAX:  # the older encoding is never shorter
+        return body
+    older = _encode_batch(operations, value_members)
+    return older if len(older) <= _OLDER_BODY_BYTES_MAX else body
+
+
+def _encode_batch(operations: Sequence[Step], encode_value: _ValueEncoder) -> bytes:
+    return _encode(BatchBody([_operation_json(BatchOperation, step, encode_value) for step in operations]))
+
+
+def _operation_json(json_type: type[OperationT], step: Step, encode_value: _ValueEncoder) -> OperationT:
+    """Convert an operation of the Python API to its JSON form."""
+    op = cast(Any, type(step).__name__.lower())
+    operation = json_type(op, step.key, **cast(Any, specific_fields(step)))
+    if not isinstance(step, (Get, Delete)) and step.ttl is not None:
+        operation.ttl = duration_text(step.ttl)
+    if isinstance(step, WITH_VALUE):
+        for name, text in encode_value(bytes_of(step.value)).items():
+            setattr(operation, name, text)
+        if step.content_type is not None:
+            operation.content_type = step.content_type
+    if not isinstance(step, Get):
+        if isinstance(step.if_match, str):
+            operation.if_match = step.if_match
+        elif step.if_match is None:
+            operation.create = True
+    if isinstance(step.fence, Fence):
+        operation.fence = fence_text(step.fence)
+    return operation
+
+
+def _comparison_json(comparison: Compare) -> TxnComparison:
+    """Convert a validated comparison of the Python API to its JSON form."""
+    if comparison.value is not None:
+        return TxnComparison(comparison.key, **cast(Any, _shortest_fields(bytes_of(comparison.value))))
+    if comparison.version == "*":
+        return TxnComparison(comparison.key, exists=True)
+    return TxnComparison(comparison.key, version=cast("str | None", comparison.version))
+
+
+def _shortest_fields(value: bytes) -> dict[str, str]:
+    """Encode a value for JSON. Text with many control characters, such as zero bytes, is shorter in base64."""
+    if len(value) > _SHORT_VALUE_BYTES and _escape_bytes(value) > len(value) // 3:
+        return {"value_base64": b64encode(value).decode()}
+    return value_members(value)
+
+
+def _escape_bytes(value: bytes) -> int:
+    """Return how many bytes JSON adds for the control characters in a value that is sent as text."""
+    return 5 * (len(value) - len(value.translate(None, _CONTROL_BYTES)))
